@@ -49,6 +49,11 @@ pub(crate) fn validate(tree: &Value, out: &mut Vec<Cause>) {
         }
     }
 
+    validate_backend(&spec, out);
+}
+
+/// Validates the Service and its TLS settings. A local APIService has neither.
+fn validate_backend(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let service = spec.get("service");
     let bundle = spec.get("caBundle");
     let insecure = spec.get("insecureSkipTLSVerify");

@@ -25,24 +25,9 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
     let spec = Part::root(tree).get("spec");
     let live = attributes.old;
 
-    let min = spec.get("minReplicas");
-    let max = spec.get("maxReplicas");
     let had_zero = live.is_some_and(|live| live["spec"]["minReplicas"] == 0);
     let allows_zero = had_zero || attributes.features.has(Feature::HpaScaleToZero);
-    let lowest_min = if allows_zero { 0 } else { 1 };
-    if min.int().is_some_and(|min| min < lowest_min) {
-        min.invalid(&format!("must be greater than or equal to {lowest_min}"), out);
-    }
-
-    let max_count = max.int().unwrap_or(0);
-    match max_count {
-        0 => max.required("must be set and greater than 0", out),
-        ..0 => max.invalid("must be greater than or equal to 1", out),
-        _ => {}
-    }
-    if min.int().is_some_and(|min| max_count < min) {
-        max.invalid("must be greater than or equal to `minReplicas`", out);
-    }
+    validate_replica_range(&spec, if allows_zero { 0 } else { 1 }, out);
 
     let target = spec.get("scaleTargetRef");
     validate_reference(&target, out);
@@ -55,14 +40,32 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
     metrics.items().for_each(|entry| validate_metric(&entry, out));
     let scales_from_zero =
         |entry: Part<'_>| ["Object", "External"].contains(&entry.get("type").text());
-    if min.int() == Some(0) && !metrics.items().any(scales_from_zero) {
+    if spec.get("minReplicas").int() == Some(0) && !metrics.items().any(scales_from_zero) {
         let detail = "must specify at least one Object or External metric to support scaling to \
-                      zero replicas";
+                          zero replicas";
         metrics.forbidden(detail, out);
     }
 
     for direction in ["scaleUp", "scaleDown"] {
         validate_scaling_rules(&spec.get("behavior").get(direction), out);
+    }
+}
+
+fn validate_replica_range(spec: &Part<'_>, lowest_min: i64, out: &mut Vec<Cause>) {
+    let min = spec.get("minReplicas");
+    let max = spec.get("maxReplicas");
+    if min.int().is_some_and(|min| min < lowest_min) {
+        min.invalid(&format!("must be greater than or equal to {lowest_min}"), out);
+    }
+
+    let max_count = max.int().unwrap_or(0);
+    match max_count {
+        0 => max.required("must be set and greater than 0", out),
+        ..0 => max.invalid("must be greater than or equal to 1", out),
+        _ => {}
+    }
+    if min.int().is_some_and(|min| max_count < min) {
+        max.invalid("must be greater than or equal to `minReplicas`", out);
     }
 }
 
@@ -150,9 +153,15 @@ fn check_source(source: &Part<'_>, field: &str, out: &mut Vec<Cause>) {
     let target = source.get("target");
     check_target(&target, out);
 
+    check_target_values(&target, field, out);
+}
+
+/// Checks that a target sets the values that its kind of metric source, `field`, needs.
+fn check_target_values(target: &Part<'_>, field: &str, out: &mut Vec<Cause>) {
     let value = target.get("value");
     let average = target.get("averageValue");
     let utilization = target.get("averageUtilization");
+
     match field {
         "resource" | "containerResource" => {
             if !utilization.is_set() && !average.is_set() {
@@ -230,23 +239,28 @@ fn validate_scaling_rules(part: &Part<'_>, out: &mut Vec<Cause>) {
         policies.required("must specify at least one Policy", out);
     }
     for policy in policies.items() {
-        let kind = policy.get("type");
-        let period = policy.get("periodSeconds");
-        if !["Percent", "Pods"].contains(&kind.text()) {
-            kind.not_supported(&["Percent", "Pods"], out);
-        }
-        for part in [&policy.get("value"), &period] {
-            if part.int().unwrap_or(0) <= 0 {
-                part.invalid("must be greater than zero", out);
-            }
-        }
-        if period.int().is_some_and(|period| period > MAX_PERIOD) {
-            period.invalid(&format!("must be less than or equal to {MAX_PERIOD}"), out);
-        }
+        validate_scaling_policy(&policy, out);
     }
 
     let tolerance = part.get("tolerance");
     if formats::quantity(tolerance.value).is_some_and(|amount| amount.signum() < 0) {
         tolerance.invalid("must be greater than or equal to 0", out);
+    }
+}
+
+fn validate_scaling_policy(policy: &Part<'_>, out: &mut Vec<Cause>) {
+    let kind = policy.get("type");
+    let period = policy.get("periodSeconds");
+    if !["Percent", "Pods"].contains(&kind.text()) {
+        kind.not_supported(&["Percent", "Pods"], out);
+    }
+
+    for part in [&policy.get("value"), &period] {
+        if part.int().unwrap_or(0) <= 0 {
+            part.invalid("must be greater than zero", out);
+        }
+    }
+    if period.int().is_some_and(|period| period > MAX_PERIOD) {
+        period.invalid(&format!("must be less than or equal to {MAX_PERIOD}"), out);
     }
 }

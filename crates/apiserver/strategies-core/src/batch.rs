@@ -241,15 +241,23 @@ fn validate_job_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     validate_failure_policy(spec, out);
     validate_success_policy(spec, out);
 
+    validate_replacement_policy(spec, out);
+    validate_job_pod_template(spec, out);
+}
+
+fn validate_replacement_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let replacement = spec.get("podReplacementPolicy");
     if replacement.is_set() {
         let has_policy = spec.get("podFailurePolicy").is_set();
         let allowed = if has_policy { &["Failed"][..] } else { &["Failed", "TerminatingOrFailed"] };
         replacement.one_of(allowed, out);
     }
+}
 
+fn validate_job_pod_template(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let template = spec.get("template");
     validate_pod_template(&template, out);
+
     let restart = template.get("spec").get("restartPolicy");
     match restart.text() {
         "Never" => {}

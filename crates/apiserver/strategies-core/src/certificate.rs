@@ -151,6 +151,12 @@ pub(crate) fn validate_signer_name(signer: &Part<'_>, out: &mut Vec<Cause>) {
 /// Validates conditions and certificate: each changes only through its subresource, and cannot be
 /// removed.
 fn validate_status(subresource: &str, status: &Part<'_>, old: &Value, out: &mut Vec<Cause>) {
+    validate_condition_values(status, out);
+    validate_condition_changes(subresource, status, old, out);
+    validate_certificate_change(subresource, status, old, out);
+}
+
+fn validate_condition_values(status: &Part<'_>, out: &mut Vec<Cause>) {
     let conditions = status.get("conditions");
     let is_approved_and_denied =
         ANSWERS.iter().all(|kind| !conditions_of_type(status.value, kind).is_empty());
@@ -170,7 +176,15 @@ fn validate_status(subresource: &str, status: &Part<'_>, old: &Value, out: &mut 
             kind.duplicate(kind.value, out);
         }
     }
+}
 
+fn validate_condition_changes(
+    subresource: &str,
+    status: &Part<'_>,
+    old: &Value,
+    out: &mut Vec<Cause>,
+) {
+    let conditions = status.get("conditions");
     for kind in ["Approved", "Denied", "Failed"] {
         let before = conditions_of_type(old, kind);
         let after = conditions_of_type(status.value, kind);
@@ -184,7 +198,14 @@ fn validate_status(subresource: &str, status: &Part<'_>, old: &Value, out: &mut 
         let detail = format!("updates may not {change} a condition of type {kind:?}");
         conditions.forbidden(&detail, out);
     }
+}
 
+fn validate_certificate_change(
+    subresource: &str,
+    status: &Part<'_>,
+    old: &Value,
+    out: &mut Vec<Cause>,
+) {
     let certificate = status.get("certificate");
     if !certificate.is_empty() && text(old, "/certificate") != certificate.text() {
         if subresource != "status" {

@@ -55,6 +55,18 @@ fn validate_definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>)
         spec.get("preserveUnknownFields").invalid(detail, out);
     }
 
+    validate_version_list(&spec, live, out);
+    check_names(&spec.get("names"), out);
+    if let Some(live) = live {
+        validate_immutable_fields(&spec, live, out);
+    }
+
+    validate_conversion(&spec.get("conversion"), out);
+    validate_stored_versions(&root, out);
+    validate_approval(&root, live, out);
+}
+
+fn validate_version_list(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     let versions = spec.get("versions");
     let mut seen = BTreeSet::new();
     for version in versions.items() {
@@ -73,20 +85,15 @@ fn validate_definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>)
     if versions.items().filter(|version| version.get("storage").value == true).count() != 1 {
         versions.invalid("must have exactly one version marked as storage version", out);
     }
+}
 
-    check_names(&spec.get("names"), out);
-    if let Some(live) = live {
-        group.immutable(&live["spec"]["group"], out);
-        plural.immutable(&live["spec"]["names"]["plural"], out);
-        if crd::is_true(live, "Established") {
-            spec.get("scope").immutable(&live["spec"]["scope"], out);
-            spec.get("names").get("kind").immutable(&live["spec"]["names"]["kind"], out);
-        }
+fn validate_immutable_fields(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    spec.get("group").immutable(&live["spec"]["group"], out);
+    spec.get("names").get("plural").immutable(&live["spec"]["names"]["plural"], out);
+    if crd::is_true(live, "Established") {
+        spec.get("scope").immutable(&live["spec"]["scope"], out);
+        spec.get("names").get("kind").immutable(&live["spec"]["names"]["kind"], out);
     }
-
-    validate_conversion(&spec.get("conversion"), out);
-    validate_stored_versions(&root, out);
-    validate_approval(&root, live, out);
 }
 
 /// Warns of unknown formats that the write adds to a CRD.

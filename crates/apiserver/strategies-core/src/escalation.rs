@@ -121,15 +121,25 @@ fn missing(ctx: &Context, user: &User, namespace: &str, rules: &[Rule]) -> Optio
     }
 
     // Merge parts that differ only in their verb, except for non-resource URLs.
+    let lines = describe_lacking(rules.into_iter().flat_map(Rule::parts).filter(|it| !is_held(it)));
+    if lines.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
+        user.name,
+        quoted(&user.groups),
+        lines.join("\n")
+    ))
+}
+
+/// A sorted line for each group of parts.
+fn describe_lacking(parts: impl Iterator<Item = Rule>) -> Vec<String> {
     let mut lacking: BTreeMap<Rule, Vec<String>> = BTreeMap::new();
-    for mut part in rules.into_iter().flat_map(Rule::parts).filter(|part| !is_held(part)) {
+    for mut part in parts {
         let is_resource_rule = part.paths.is_empty();
         let verbs = if is_resource_rule { core::mem::take(&mut part.verbs) } else { Vec::new() };
         lacking.entry(part).or_default().extend(verbs);
-    }
-
-    if lacking.is_empty() {
-        return None;
     }
 
     let mut descriptions = BTreeSet::new();
@@ -137,12 +147,5 @@ fn missing(ctx: &Context, user: &User, namespace: &str, rules: &[Rule]) -> Optio
         part.verbs.extend(verbs);
         descriptions.insert(part.to_string());
     }
-
-    let lines: Vec<String> = descriptions.into_iter().collect();
-    Some(format!(
-        "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
-        user.name,
-        quoted(&user.groups),
-        lines.join("\n")
-    ))
+    descriptions.into_iter().collect()
 }

@@ -250,9 +250,24 @@ impl Update<'_> {
             }
         }
 
+        self.validate_counter_changes(status, out);
+        self.validate_time_changes(status, out);
+
+        if was("SuccessCriteriaMet") && !is("SuccessCriteriaMet") {
+            wrong(&conditions, "cannot disable the SuccessCriteriaMet=True condition", out);
+        }
+        if was("Complete") && !was("SuccessCriteriaMet") && is("SuccessCriteriaMet") {
+            let detail = "cannot set SuccessCriteriaMet=True for Job already has Complete=true \
+                          conditions";
+            wrong(&conditions, detail, out);
+        }
+    }
+
+    fn validate_counter_changes(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let spec = &self.new["spec"];
         let is_elastic =
             spec["completionMode"] == "Indexed" && spec["completions"] == spec["parallelism"];
+
         for counter in ["failed", "succeeded"] {
             let current = status.get(counter);
             let before = self.old["status"][counter].as_i64().unwrap_or(0);
@@ -262,27 +277,21 @@ impl Update<'_> {
                 current.invalid_as(&count(&current).into(), &detail, out);
             }
         }
+    }
 
+    fn validate_time_changes(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let old = &self.old["status"];
         let end = status.get("completionTime");
         if end.is_set() && !old["completionTime"].is_null() && self.changes("completionTime") {
             end.invalid("field is immutable", out);
         }
 
-        let is_resuming = was("Suspended") && has(self.new, "Suspended", "False");
+        let spec = &self.new["spec"];
+        let is_resuming = is_true(self.old, "Suspended") && has(self.new, "Suspended", "False");
         let has_start_changed = !old["startTime"].is_null() && self.changes("startTime");
         if has_start_changed && !is_resuming && spec["suspend"] != true {
             let detail = "field is immutable for unsuspended job once set";
             status.get("startTime").invalid(detail, out);
-        }
-
-        if was("SuccessCriteriaMet") && !is("SuccessCriteriaMet") {
-            wrong(&conditions, "cannot disable the SuccessCriteriaMet=True condition", out);
-        }
-        if was("Complete") && !was("SuccessCriteriaMet") && is("SuccessCriteriaMet") {
-            let detail = "cannot set SuccessCriteriaMet=True for Job already has Complete=true \
-                          conditions";
-            wrong(&conditions, detail, out);
         }
     }
 }

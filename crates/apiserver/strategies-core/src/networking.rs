@@ -335,19 +335,9 @@ pub(crate) fn validate_pod_cidrs(spec: &Part<'_>, live: Option<&Value>, out: &mu
 
 pub(crate) fn validate_service_cidr(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let list = Part::root(tree).get("spec").get("cidrs");
-    let old_cidrs =
-        live.map(|live| knarr_apiserver_context_core::object::strings(live, "/spec/cidrs"));
     let cidrs = list.texts();
-    if let Some(old_cidrs) = old_cidrs {
-        let adds_family = old_cidrs.len() == 1 && cidrs.len() == 2;
-        if old_cidrs.len() == cidrs.len() || adds_family {
-            for (item, _) in list.items().zip(&old_cidrs).filter(|(item, old)| item.text() != *old)
-            {
-                item.invalid("field is immutable", out);
-            }
-        } else {
-            list.invalid("field is immutable", out);
-        }
+    if let Some(live) = live {
+        validate_cidr_update(&list, live, out);
     }
 
     match cidrs.len() {
@@ -380,6 +370,22 @@ pub(crate) fn validate_service_cidr(tree: &Value, live: Option<&Value>, out: &mu
         let detail = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and \
                       2001:db8::/64";
         list.invalid(detail, out);
+    }
+}
+
+/// The only change allowed is to add a second range.
+fn validate_cidr_update(list: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    let old_cidrs = knarr_apiserver_context_core::object::strings(live, "/spec/cidrs");
+    let count = list.texts().len();
+    let adds_family = old_cidrs.len() == 1 && count == 2;
+    if old_cidrs.len() != count && !adds_family {
+        return list.invalid("field is immutable", out);
+    }
+
+    for (item, old) in list.items().zip(&old_cidrs) {
+        if item.text() != old {
+            item.invalid("field is immutable", out);
+        }
     }
 }
 

@@ -68,23 +68,27 @@ pub(crate) fn validate_volume(tree: &Value, live: Option<&Value>, out: &mut Vec<
     validate_attributes_class(&spec, live, out);
 
     if let Some(live) = live {
-        // The expansion Secret may be added later.
-        let mut source = tree["spec"].clone();
-        if live["spec"]["csi"][EXPAND_SECRET].is_null() && source["csi"].is_object() {
-            remove(&mut source, &["csi", EXPAND_SECRET]);
-        }
-        let is_same = |kind: &str| source.get(kind) == live["spec"].get(kind);
-        if !SOURCES.split(' ').all(is_same) {
-            let detail = "spec.persistentvolumesource is immutable after creation";
-            spec.get("persistentvolumesource").forbidden(detail, out);
-        }
+        validate_volume_update(&spec, live, out);
+    }
+}
 
-        let mode = spec.get("volumeMode").shown_at("volumeMode".into());
-        mode.immutable(&live["spec"]["volumeMode"], out);
-        if live["spec"]["nodeAffinity"].is_object() {
-            let affinity = spec.get("nodeAffinity").shown_at("nodeAffinity".into());
-            affinity.immutable(&live["spec"]["nodeAffinity"], out);
-        }
+fn validate_volume_update(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    // The expansion Secret may be added later.
+    let mut source = spec.value.clone();
+    if live["spec"]["csi"][EXPAND_SECRET].is_null() && source["csi"].is_object() {
+        remove(&mut source, &["csi", EXPAND_SECRET]);
+    }
+    let is_same = |kind: &str| source.get(kind) == live["spec"].get(kind);
+    if !SOURCES.split(' ').all(is_same) {
+        let detail = "spec.persistentvolumesource is immutable after creation";
+        spec.get("persistentvolumesource").forbidden(detail, out);
+    }
+
+    let mode = spec.get("volumeMode").shown_at("volumeMode".into());
+    mode.immutable(&live["spec"]["volumeMode"], out);
+    if live["spec"]["nodeAffinity"].is_object() {
+        let affinity = spec.get("nodeAffinity").shown_at("nodeAffinity".into());
+        affinity.immutable(&live["spec"]["nodeAffinity"], out);
     }
 }
 

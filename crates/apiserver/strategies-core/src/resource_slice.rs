@@ -56,6 +56,10 @@ pub(crate) fn validate_slice(tree: &Value, live: Option<&Value>, out: &mut Vec<C
     }
 
     validate_slice_nodes(&spec, out);
+    validate_devices_and_counters(&spec, out);
+}
+
+fn validate_devices_and_counters(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let counters = spec.get("sharedCounters");
     let devices = spec.get("devices");
     if counters.is_set() && devices.is_set() {
@@ -71,6 +75,7 @@ pub(crate) fn validate_slice(tree: &Value, live: Option<&Value>, out: &mut Vec<C
     validate_set(&devices, max, name_of, out, &mut |entry, out| {
         validate_device(entry, is_per_device, out)
     });
+
     validate_set(&counters, MAX_COUNTER_SETS, name_of, out, &mut |set, out| {
         set.get("name").require_valid(names::dns1123_label, out);
         validate_amounts(&set.get("counters"), out);
@@ -240,16 +245,7 @@ fn validate_device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>)
         validate_attribute(&value, out);
     }
 
-    let is_shared = device.get("allowMultipleAllocations").value == &Value::Bool(true);
-    for (name, amount) in capacity.entries() {
-        validate_qualified_name(&capacity, name, out);
-        let policy = amount.get("requestPolicy");
-        if policy.is_set() && is_shared {
-            validate_request_policy(&amount.get("value"), &policy, out);
-        } else if policy.is_set() {
-            policy.forbidden("allowMultipleAllocations must be true", out);
-        }
-    }
+    validate_capacities(device, out);
 
     validate_list(&device.get("taints"), MAX_TAINTS, out, &mut validate_taint);
     let set_name = |part: &Part<'_>| part.get("counterSet").text().into();
@@ -261,6 +257,20 @@ fn validate_device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>)
 
     validate_device_nodes(device, is_per_device, out);
     validate_binding_conditions(device, out);
+}
+
+fn validate_capacities(device: &Part<'_>, out: &mut Vec<Cause>) {
+    let capacity = device.get("capacity");
+    let is_shared = device.get("allowMultipleAllocations").value == &Value::Bool(true);
+    for (name, amount) in capacity.entries() {
+        validate_qualified_name(&capacity, name, out);
+        let policy = amount.get("requestPolicy");
+        if policy.is_set() && is_shared {
+            validate_request_policy(&amount.get("value"), &policy, out);
+        } else if policy.is_set() {
+            policy.forbidden("allowMultipleAllocations must be true", out);
+        }
+    }
 }
 
 fn validate_device_nodes(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {

@@ -116,24 +116,7 @@ pub(crate) fn validate_driver(tree: &Value, live: Option<&Value>, out: &mut Vec<
         policy.not_supported(&policies, out);
     }
 
-    let mut audiences = BTreeSet::new();
-    for request in spec.get("tokenRequests").items() {
-        let audience = request.get("audience");
-        let seconds = request.get("expirationSeconds");
-        if !audiences.insert(audience.text()) {
-            audience.duplicate(&audience.text().into(), out);
-            continue;
-        }
-        match seconds.int() {
-            Some(..MIN_TOKEN_SECONDS) => {
-                seconds.invalid("may not specify a duration less than 10 minutes", out);
-            }
-            Some(count) if count > MAX_TOKEN_SECONDS => {
-                seconds.invalid("may not specify a duration larger than 2^32 seconds", out);
-            }
-            _ => {}
-        }
-    }
+    validate_token_requests(&spec, out);
 
     let modes = spec.get("volumeLifecycleModes");
     let allowed = ["Persistent", "Ephemeral"];
@@ -156,6 +139,27 @@ pub(crate) fn validate_driver(tree: &Value, live: Option<&Value>, out: &mut Vec<
         let attach = spec.get("attachRequired").shown_at("spec.attachedRequired".into());
         attach.immutable(&live["spec"]["attachRequired"], out);
         modes.immutable(&live["spec"]["volumeLifecycleModes"], out);
+    }
+}
+
+fn validate_token_requests(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    let mut audiences = BTreeSet::new();
+    for request in spec.get("tokenRequests").items() {
+        let audience = request.get("audience");
+        let seconds = request.get("expirationSeconds");
+        if !audiences.insert(audience.text()) {
+            audience.duplicate(&audience.text().into(), out);
+            continue;
+        }
+        match seconds.int() {
+            Some(..MIN_TOKEN_SECONDS) => {
+                seconds.invalid("may not specify a duration less than 10 minutes", out);
+            }
+            Some(count) if count > MAX_TOKEN_SECONDS => {
+                seconds.invalid("may not specify a duration larger than 2^32 seconds", out);
+            }
+            _ => {}
+        }
     }
 }
 

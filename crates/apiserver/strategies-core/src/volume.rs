@@ -223,18 +223,22 @@ fn validate_projection<'v>(
 
     let token = source.get("serviceAccountToken");
     if token.is_set() {
-        let seconds = token.get("expirationSeconds");
-        match seconds.int() {
-            Some(..600) => seconds.invalid("may not specify a duration less than 10 minutes", out),
-            Some(4_294_967_297..) => {
-                seconds.invalid("may not specify a duration larger than 2^32 seconds", out);
-            }
-            _ => {}
-        }
+        validate_token_projection(&token, volume, out);
+    }
+}
 
-        let path = token.get("path").shown_at(volume.get("path").path());
-        if path.require(out) {
-            validate_local_name(&path, out);
+fn validate_token_projection(token: &Part<'_>, volume: &Part<'_>, out: &mut Vec<Cause>) {
+    let seconds = token.get("expirationSeconds");
+    match seconds.int() {
+        Some(..600) => seconds.invalid("may not specify a duration less than 10 minutes", out),
+        Some(4_294_967_297..) => {
+            seconds.invalid("may not specify a duration larger than 2^32 seconds", out);
         }
+        _ => {}
+    }
+
+    let path = token.get("path").shown_at(volume.get("path").path());
+    if path.require(out) {
+        validate_local_name(&path, out);
     }
 }

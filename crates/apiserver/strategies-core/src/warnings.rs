@@ -452,9 +452,20 @@ fn warn_of_service(service: &Part<'_>, out: &mut Vec<String>) {
         );
     }
 
+    warn_of_ignored_service_fields(&spec, out);
+
+    if spec.get("trafficDistribution").text() == "PreferClose" {
+        let warning =
+            "spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"";
+        out.push(warning.to_string());
+    }
+}
+
+fn warn_of_ignored_service_fields(spec: &Part<'_>, out: &mut Vec<String>) {
     let kind = spec.get("type").text();
     let is_headless = kind == "ClusterIP" && spec.get("clusterIP").text() == "None";
     let has_external_ips = !spec.get("externalIPs").is_empty();
+
     let affinity = spec.get("sessionAffinity").text();
     let ignored = [
         (!spec.get("loadBalancerIP").is_empty(), "loadBalancerIP"),
@@ -476,12 +487,6 @@ fn warn_of_service(service: &Part<'_>, out: &mut Vec<String>) {
     }
     if !is_external_name && !spec.get("externalName").is_empty() {
         let warning = "spec.externalName is ignored when spec.type is not \"ExternalName\"";
-        out.push(warning.to_string());
-    }
-
-    if spec.get("trafficDistribution").text() == "PreferClose" {
-        let warning =
-            "spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"";
         out.push(warning.to_string());
     }
 }

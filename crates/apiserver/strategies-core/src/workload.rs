@@ -269,23 +269,7 @@ pub(crate) fn validate_stateful_set(
         policy.invalid("must be 'OrderedReady' or 'Parallel'", out);
     }
 
-    let strategy = spec.get("updateStrategy");
-    let rolling = strategy.get("rollingUpdate");
-    match strategy.get("type").text() {
-        "OnDelete" if rolling.is_set() => {
-            let [partition, unavailable] =
-                ["partition", "maxUnavailable"].map(|name| rolling.get(name).value);
-            let shown = format!("{{\"Partition\":{partition},\"MaxUnavailable\":{unavailable}}}");
-            let detail = "only allowed for updateStrategy 'RollingUpdate'";
-            rolling.invalid_struct(&shown, detail, out);
-        }
-        "OnDelete" => {}
-        "RollingUpdate" => validate_stateful_set_rolling_update(&rolling, out),
-        _ => {
-            let detail = "must be 'RollingUpdate' or 'OnDelete'";
-            strategy.invalid_struct(&go_strategy(&strategy), detail, out);
-        }
-    }
+    validate_stateful_set_strategy(&spec.get("updateStrategy"), out);
 
     let retention = spec.get("persistentVolumeClaimRetentionPolicy");
     for field in ["whenDeleted", "whenScaled"] {
@@ -309,6 +293,25 @@ pub(crate) fn validate_stateful_set(
     validate_selector_and_template(&Part::root(&per_pod).get("spec"), "StatefulSet", out);
     if let Some(live) = live {
         validate_stateful_set_update(&spec, &live["spec"], out);
+    }
+}
+
+fn validate_stateful_set_strategy(strategy: &Part<'_>, out: &mut Vec<Cause>) {
+    let rolling = strategy.get("rollingUpdate");
+    match strategy.get("type").text() {
+        "OnDelete" if rolling.is_set() => {
+            let [partition, unavailable] =
+                ["partition", "maxUnavailable"].map(|name| rolling.get(name).value);
+            let shown = format!("{{\"Partition\":{partition},\"MaxUnavailable\":{unavailable}}}");
+            let detail = "only allowed for updateStrategy 'RollingUpdate'";
+            rolling.invalid_struct(&shown, detail, out);
+        }
+        "OnDelete" => {}
+        "RollingUpdate" => validate_stateful_set_rolling_update(&rolling, out),
+        _ => {
+            let detail = "must be 'RollingUpdate' or 'OnDelete'";
+            strategy.invalid_struct(&go_strategy(strategy), detail, out);
+        }
     }
 }
 

@@ -190,25 +190,7 @@ pub async fn copy_frames(
 ) -> io::Result<()> {
     let mut from = BufReader::new(from);
     while let Ok(first) = from.read_u8().await {
-        let second = from.read_u8().await?;
-        let mut frame = vec![first, second];
-
-        // Lengths of 126 and 127 announce a 16-bit and a 64-bit length (RFC 6455).
-        let mut remaining = match second & 0x7f {
-            126 => u64::from(from.read_u16().await?),
-            127 => from.read_u64().await?,
-            length => length.into(),
-        };
-        match second & 0x7f {
-            126 => frame.extend((remaining as u16).to_be_bytes()),
-            127 => frame.extend(remaining.to_be_bytes()),
-            _ => {}
-        }
-        let is_masked = second & 0x80 != 0;
-        if is_masked {
-            // When a frame is relayed, its mask counts as payload.
-            remaining = remaining.saturating_add(4);
-        }
+        let (mut frame, mut remaining) = read_frame_header(first, &mut from).await?;
 
         // A long frame is written in pieces, the first of them with the header.
         loop {
@@ -228,6 +210,35 @@ pub async fn copy_frames(
         }
     }
     to.shutdown().await
+}
+
+/// Reads a frame's header after its `first` byte, up to the mask. Returns the header's bytes, and
+/// the number of bytes that remain of the frame.
+async fn read_frame_header(
+    first: u8,
+    from: &mut (impl AsyncRead + Unpin),
+) -> io::Result<(Vec<u8>, u64)> {
+    let second = from.read_u8().await?;
+    let mut header = vec![first, second];
+
+    // Lengths of 126 and 127 announce a 16-bit and a 64-bit length (RFC 6455).
+    let payload_length = match second & 0x7f {
+        126 => {
+            let length = from.read_u16().await?;
+            header.extend(length.to_be_bytes());
+            u64::from(length)
+        }
+        127 => {
+            let length = from.read_u64().await?;
+            header.extend(length.to_be_bytes());
+            length
+        }
+        length => u64::from(length),
+    };
+
+    let is_masked = second & 0x80 != 0;
+    let mask_length = if is_masked { 4 } else { 0 };
+    Ok((header, payload_length.saturating_add(mask_length)))
 }
 
 #[cfg(test)]

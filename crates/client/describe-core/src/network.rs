@@ -83,16 +83,7 @@ pub(crate) fn service(page: &mut Page<'_>, service: &Value) -> Outcome {
         ],
     );
 
-    let points = items(service, "/status/loadBalancer/ingress").map(|point| {
-        match (is_set(&point["ip"]), is_set(&point["ipMode"])) {
-            (true, true) => page.fill(point, "{ip} ({ipMode})"),
-            _ => ingress_point(point).to_owned(),
-        }
-    });
-    let points: Vec<String> = points.collect();
-    if !points.is_empty() {
-        page.line(format!("LoadBalancer Ingress:\t{}", points.join(", ")));
-    }
+    write_load_balancer_ingress(page, service);
 
     for port in elements(&spec["ports"]) {
         page.lines(
@@ -121,6 +112,19 @@ pub(crate) fn service(page: &mut Page<'_>, service: &Value) -> Outcome {
         ],
     );
     Ok(())
+}
+
+fn write_load_balancer_ingress(page: &mut Page<'_>, service: &Value) {
+    let points = items(service, "/status/loadBalancer/ingress").map(|point| {
+        match (is_set(&point["ip"]), is_set(&point["ipMode"])) {
+            (true, true) => page.fill(point, "{ip} ({ipMode})"),
+            _ => ingress_point(point).to_owned(),
+        }
+    });
+    let points: Vec<String> = points.collect();
+    if !points.is_empty() {
+        page.line(format!("LoadBalancer Ingress:\t{}", points.join(", ")));
+    }
 }
 
 fn ingress_point(point: &Value) -> &str {
@@ -198,12 +202,21 @@ pub(crate) fn ingress(page: &mut Page<'_>, ingress: &Value) -> Outcome {
         page.lines(tls, &[if is_set(&tls["secretName"]) { secret } else { sni }]);
     }
 
+    write_ingress_rules(page, ingress, &default);
+
+    page.annotations("Annotations", &metadata["annotations"]);
+    Ok(())
+}
+
+fn write_ingress_rules(page: &mut Page<'_>, ingress: &Value, default: &str) {
+    let spec = &ingress["spec"];
     page.line("Rules:\n  Host\tPath\tBackends\n  ----\t----\t--------");
     let rules: Vec<&Value> =
         items(spec, "/rules").filter(|rule| rule["http"].is_object()).collect();
     if rules.is_empty() {
         page.line(format!("  *\t*\t{default}"));
     }
+
     for rule in rules {
         page.lines(rule, &["  {host|*}\t"]);
         for path in items(rule, "/http/paths") {
@@ -211,9 +224,6 @@ pub(crate) fn ingress(page: &mut Page<'_>, ingress: &Value) -> Outcome {
             page.line(format!("    \t{} \t{target}", text(path, "/path")));
         }
     }
-
-    page.annotations("Annotations", &metadata["annotations"]);
-    Ok(())
 }
 
 fn backend(page: &mut Page<'_>, namespace: &str, backend: &Value) -> String {

@@ -70,11 +70,17 @@ pub(crate) fn node(page: &mut Page<'_>, node: &Value) -> Outcome {
         &["?PodCIDR:\t{podCIDR}", "?PodCIDRs:\t{podCIDRs:comma}", "?ProviderID:\t{providerID}"],
     );
 
+    write_running_pods(page, node)
+}
+
+fn write_running_pods(page: &mut Page<'_>, node: &Value) -> Outcome {
+    let status = &node["status"];
     let running = Collection::new("v1", "pods", "").with_fields(&[
         ("spec.nodeName=", name(node)),
         ("status.phase!=", "Succeeded"),
         ("status.phase!=", "Failed"),
     ]);
+
     match page.list(running) {
         Ok(pods) => {
             let field = if is_set(&status["allocatable"]) { "allocatable" } else { "capacity" };

@@ -230,17 +230,21 @@ pub(crate) fn job(page: &mut Page<'_>, job: &Value) -> Outcome {
     page.lines(job, &[DEADLINE, pods.concat().as_str()]);
 
     if job["spec"]["completionMode"] == "Indexed" {
-        let indexes = or(text(status, "/completedIndexes"), "<none>");
-        // A long list is cut at the first comma after the limit.
-        let comma = indexes.get(MAX_INDEXES..).and_then(|rest| rest.find(','));
-        match comma.map(|offset| &indexes[..=MAX_INDEXES + offset]) {
-            Some(first) => page.line(format!("Completed Indexes:\t{first}...")),
-            None => page.line(format!("Completed Indexes:\t{indexes}")),
-        }
+        write_completed_indexes(page, status);
     }
 
     pod::template(page, &job["spec"]["template"]);
     Ok(())
+}
+
+fn write_completed_indexes(page: &mut Page<'_>, status: &Value) {
+    let indexes = or(text(status, "/completedIndexes"), "<none>");
+    // A long list is cut at the first comma after the limit.
+    let comma = indexes.get(MAX_INDEXES..).and_then(|rest| rest.find(','));
+    match comma.map(|offset| &indexes[..=MAX_INDEXES + offset]) {
+        Some(first) => page.line(format!("Completed Indexes:\t{first}...")),
+        None => page.line(format!("Completed Indexes:\t{indexes}")),
+    }
 }
 
 pub(crate) fn cron_job(page: &mut Page<'_>, cron_job: &Value) -> Outcome {

@@ -129,27 +129,9 @@ impl Plugin {
     }
 
     fn decode(&self, stdout: &[u8]) -> Result<Credential, String> {
-        let decode_error = |cause: String| format!("decoding stdout: {cause}");
         let tree =
             knarr_yaml_core::to_json(stdout).map_err(|error| decode_error(error.to_string()))?;
-        if !tree.is_object() && !tree.is_null() {
-            let cause = "couldn't get version/kind; json parse error: the output is not an object";
-            return Err(decode_error(cause.to_string()));
-        }
-
-        let configured = self.exec.api_version.as_str();
-        let returned = tree["apiVersion"].as_str().unwrap_or(configured);
-        if returned != configured {
-            return Err(format!(
-                "exec plugin is configured to use API version {configured}, plugin returned \
-                 version {returned}"
-            ));
-        }
-        if let Some(kind) = tree["kind"].as_str().filter(|kind| *kind != "ExecCredential") {
-            return Err(decode_error(format!(
-                "no kind {kind:?} is registered for version {returned:?}"
-            )));
-        }
+        self.check_type(&tree)?;
 
         let status = Node::root(&tree).field("ExecCredential", "status").map_err(decode_error)?;
         if status.value.is_null() {
@@ -173,6 +155,34 @@ impl Plugin {
         let expires = expires.transpose().map_err(|error| decode_error(error.to_string()))?;
         Ok(Credential { token, certificate, expires })
     }
+
+    /// Requires an ExecCredential of the configured API version. Both fields may be left out.
+    fn check_type(&self, tree: &Value) -> Result<(), String> {
+        if !tree.is_object() && !tree.is_null() {
+            let cause = "couldn't get version/kind; json parse error: the output is not an object";
+            return Err(decode_error(cause.to_string()));
+        }
+
+        let configured = self.exec.api_version.as_str();
+        let returned = tree["apiVersion"].as_str().unwrap_or(configured);
+        if returned != configured {
+            return Err(format!(
+                "exec plugin is configured to use API version {configured}, plugin returned \
+                 version {returned}"
+            ));
+        }
+
+        if let Some(kind) = tree["kind"].as_str().filter(|kind| *kind != "ExecCredential") {
+            return Err(decode_error(format!(
+                "no kind {kind:?} is registered for version {returned:?}"
+            )));
+        }
+        Ok(())
+    }
+}
+
+fn decode_error(cause: String) -> String {
+    format!("decoding stdout: {cause}")
 }
 
 fn cluster_info(cluster: &Cluster, ca: &str) -> Value {

@@ -215,17 +215,8 @@ async fn acquire(
     let field = |pointer: &str| live.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
     let holder = field("/spec/holderIdentity");
     let is_holder = holder == lease.holder;
-    if !is_holder && !holder.is_empty() {
-        let renewed = field("/spec/renewTime").to_owned();
-        // The holder's lease duration may be longer than this candidate's.
-        let seconds = live["spec"]["leaseDurationSeconds"].as_u64();
-        let duration = seconds.map_or(lease.timing.duration, Duration::from_secs);
-        let revision = field("/metadata/resourceVersion").parse().unwrap_or(u64::MAX);
-        if !lease.is_abandoned(holder, duration, revision)
-            && !observe_expiry(observed, renewed, duration)
-        {
-            return Ok(false);
-        }
+    if !is_holder && !holder.is_empty() && !may_take_over(lease, &live, holder, observed) {
+        return Ok(false);
     }
 
     let transitions = live.pointer("/spec/leaseTransitions").and_then(Value::as_i64).unwrap_or(0);
@@ -233,6 +224,23 @@ async fn acquire(
     let mut object = live.clone();
     object["spec"] = spec(lease, since, &stamp, transitions + i64::from(!is_holder));
     won(client.update(LEASES, key, "", &object).await)
+}
+
+/// Whether the `live` Lease of another `holder` is abandoned or has expired.
+fn may_take_over(
+    lease: &Lease,
+    live: &Value,
+    holder: &str,
+    observed: &mut Option<(String, Instant)>,
+) -> bool {
+    let field = |pointer: &str| live.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+    let renewed = field("/spec/renewTime").to_owned();
+    let revision = field("/metadata/resourceVersion").parse().unwrap_or(u64::MAX);
+
+    // The holder's lease duration may be longer than this candidate's.
+    let seconds = live["spec"]["leaseDurationSeconds"].as_u64();
+    let duration = seconds.map_or(lease.timing.duration, Duration::from_secs);
+    lease.is_abandoned(holder, duration, revision) || observe_expiry(observed, renewed, duration)
 }
 
 /// Records when a `renewTime` is first seen, and returns whether it has stayed for `duration`.

@@ -84,7 +84,7 @@ pub async fn run(manager: ControllerManager, mut drain: watch::Receiver<bool>) {
         .with_observer(debug_log::observer())
         .with_resync();
 
-    let (send, mut items) = mpsc::channel::<(Resource, Change)>(MAX_ITEMS);
+    let (change_sender, mut changes) = mpsc::channel::<(Resource, Change)>(MAX_ITEMS);
     let mut apis = watch::channel(Vec::new()).1;
     let mut discovery = JoinSet::new();
     if engine.watches_every_kind() {
@@ -92,7 +92,8 @@ pub async fn run(manager: ControllerManager, mut drain: watch::Receiver<bool>) {
         engine.discover(&apis.borrow());
     }
 
-    let mut reflectors = Reflectors { client: manager.watcher, send, by_resource: BTreeMap::new() };
+    let mut reflectors =
+        Reflectors { client: manager.watcher, send: change_sender, by_resource: BTreeMap::new() };
     reflectors.follow(&engine);
 
     let (recorder, recording) = Recorder::start();
@@ -113,11 +114,11 @@ pub async fn run(manager: ControllerManager, mut drain: watch::Receiver<bool>) {
 
         let deadline = engine.deadline();
         tokio::select! {
-            Some((resource, change)) = items.recv() => {
-                if take_batch(&mut engine, (resource, change), &mut items) {
+            Some((resource, change)) = changes.recv() => {
+                if take_batch(&mut engine, (resource, change), &mut changes) {
                     reflectors.follow(&engine);
                 }
-                if !items.is_empty() {
+                if !changes.is_empty() {
                     tokio::task::yield_now().await;
                 }
             }

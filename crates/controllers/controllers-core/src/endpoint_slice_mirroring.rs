@@ -64,15 +64,8 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         return Plan::writes(existing.into_iter().map(delete_slice).collect());
     }
 
-    let mut labels = json!(*cached_endpoints.meta.labels);
-    labels[SERVICE_NAME] = cached_endpoints.key.name.as_str().into();
-    labels[MANAGED_BY] = MANAGER.into();
-
-    let mut annotations = endpoints.metadata().annotations().clone();
-    if let Some(annotations) = annotations.as_object_mut() {
-        annotations.remove(crate::slices::LAST_CHANGE_TRIGGER_TIME);
-        annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
-    }
+    let labels = mirrored_labels(cached_endpoints);
+    let annotations = mirrored_annotations(endpoints);
 
     let slice_set = SliceSet {
         owner: cached_endpoints,
@@ -99,6 +92,22 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         plan = plan.with_event(event);
     }
     plan
+}
+
+fn mirrored_labels(cached_endpoints: &CachedObject) -> Value {
+    let mut labels = json!(*cached_endpoints.meta.labels);
+    labels[SERVICE_NAME] = cached_endpoints.key.name.as_str().into();
+    labels[MANAGED_BY] = MANAGER.into();
+    labels
+}
+
+fn mirrored_annotations(endpoints: api::Endpoints<'_>) -> Value {
+    let mut annotations = endpoints.metadata().annotations().clone();
+    if let Some(annotations) = annotations.as_object_mut() {
+        annotations.remove(crate::slices::LAST_CHANGE_TRIGGER_TIME);
+        annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
+    }
+    annotations
 }
 
 /// The Event for subsets with more than [`MAX_MIRRORED`] addresses.

@@ -233,7 +233,6 @@ fn collect(
     let owners = &object.meta.owner_references;
     let states: Vec<OwnerState> =
         owners.iter().map(|owner| owner_state(cache, object, owner, ctx)).collect();
-    let has_owner = |wanted: OwnerState| states.contains(&wanted);
     if owners.is_empty() || states.iter().all(|state| *state == OwnerState::Present) {
         // A CRD or an aggregated API may define an owner's kind later.
         let has_unknown_kind = owners.iter().any(|owner| kind_of(owner, ctx).is_none());
@@ -246,31 +245,40 @@ fn collect(
         return plan;
     }
 
-    if has_owner(OwnerState::Present) {
+    if states.contains(&OwnerState::Present) {
         let write = retain_owners(resource, object, |at, _| states[at] == OwnerState::Present);
         return Plan::writes([write].into());
     }
 
-    let blocks = owners.iter().any(|owner| owner.block_owner_deletion);
+    let write = delete_or_unblock(cache, resource, object, &states);
+    Plan::writes([write].into())
+}
+
+/// The write for an object without a live owner.
+fn delete_or_unblock(
+    cache: &InformerCache,
+    resource: Resource,
+    object: &CachedObject,
+    owner_states: &[OwnerState],
+) -> Write {
+    let is_owner_waiting = owner_states.contains(&OwnerState::Waiting);
+    let blocks_owner = object.meta.owner_references.iter().any(|owner| owner.block_owner_deletion);
+
     // Breaks an ownership cycle, in which foreground deletion would never end.
-    if has_owner(OwnerState::Waiting)
-        && blocks
-        && dependents(cache, object).any(|(_, object)| is_in_foreground_deletion(object))
+    if is_owner_waiting
+        && blocks_owner
+        && dependents(cache, object).any(|(_, dependent)| is_in_foreground_deletion(dependent))
     {
-        let write = change_owners(resource, object, |_, mut owner| {
+        return change_owners(resource, object, |_, mut owner| {
             owner["blockOwnerDeletion"] = false.into();
             Some(owner)
         });
-        return Plan::writes([write].into());
     }
 
     let has_dependents = dependents(cache, object).next().is_some();
-    let policy = if has_owner(OwnerState::Waiting) && has_dependents {
-        "Foreground"
-    } else {
-        default_policy(object)
-    };
-    Plan::writes([delete(resource, object, policy)].into())
+    let policy =
+        if is_owner_waiting && has_dependents { "Foreground" } else { default_policy(object) };
+    delete(resource, object, policy)
 }
 
 /// The propagation policy that an object's finalizers ask for.

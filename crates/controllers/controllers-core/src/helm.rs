@@ -95,12 +95,7 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     };
     let chart = Chart { cache, ctx, object: cached_chart, tree: cached_chart.tree() };
 
-    let annotations = &chart.tree["metadata"]["annotations"];
-    let is_foreign = annotations.get("helmcharts.helm.cattle.io/unmanaged").is_some()
-        || annotations
-            .get("helmcharts.cattle.io/managed-by")
-            .is_some_and(|manager| manager != "helm-controller");
-    if is_foreign {
+    if is_managed_elsewhere(&chart.tree) {
         return chart.stop_managing();
     }
     if cached_chart.meta.has_finalizer(FOREIGN_FINALIZER) {
@@ -108,11 +103,8 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
             "left to k3s's helm-controller; if that is gone, remove the finalizer \
              {FOREIGN_FINALIZER}"
         );
-        return chart.stop_managing().with_event(chart.event(
-            EventKind::Warning,
-            "NotInstalled",
-            why,
-        ));
+        let event = chart.event(EventKind::Warning, "NotInstalled", why);
+        return chart.stop_managing().with_event(event);
     }
 
     let namespace = &cached_chart.key.namespace;
@@ -130,6 +122,13 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let why =
         format!("its Job would have cluster-admin, and {namespace} is not in --helm-namespaces");
     Plan::writes(chart.refused_status(&why))
+}
+
+fn is_managed_elsewhere(chart: &Value) -> bool {
+    let annotations = &chart["metadata"]["annotations"];
+    let manager = annotations.get("helmcharts.cattle.io/managed-by");
+    annotations.get("helmcharts.helm.cattle.io/unmanaged").is_some()
+        || manager.is_some_and(|manager| manager != "helm-controller")
 }
 
 /// Deletes the binding of a chart that is gone. It cannot have a namespaced owner.
@@ -196,6 +195,11 @@ impl Chart<'_> {
             return Plan::none().again_after(WITHOUT_CRD);
         }
 
+        self.sync_install_job()
+    }
+
+    /// Starts, replaces or follows the Job that applies the chart's current inputs.
+    fn sync_install_job(&self) -> Plan {
         let config =
             self.cache.get(CONFIGS, &self.object.key).map(|config| config.field(&["spec"]));
         let inputs = Inputs::new(&self.tree, config.unwrap_or_default());

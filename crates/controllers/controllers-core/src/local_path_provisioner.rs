@@ -158,6 +158,17 @@ fn provision(cache: &InformerCache, cached_claim: &CachedObject, ctx: &Ctx<'_>) 
         return Plan::none().again_after(on_node::POLL);
     }
 
+    provision_on_node(cache, cached_claim, class, node, name, ctx)
+}
+
+fn provision_on_node(
+    cache: &InformerCache,
+    cached_claim: &CachedObject,
+    class: &CachedObject,
+    node: &CachedObject,
+    name: String,
+    ctx: &Ctx<'_>,
+) -> Plan {
     let request = match volume_request(cache, cached_claim, class, node, name) {
         Ok(Some(request)) => request,
         Ok(None) => {

@@ -111,14 +111,7 @@ fn deletes_objects(plan: &Plan) -> bool {
 fn next_step(cache: &InformerCache, namespace: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let name = &namespace.key.name;
     let aggregated = aggregated_versions(cache);
-    let resources: Vec<Resource> = ctx
-        .config
-        .kinds
-        .iter()
-        .filter(|kind| kind.namespaced && cache.watches(kind.resource))
-        .map(|kind| kind.resource)
-        .filter(|resource| !aggregated.iter().any(|version| version == resource.api_version))
-        .collect();
+    let resources = cached_resources(cache, &aggregated, ctx);
     let remaining: Vec<(Resource, &CachedObject)> = resources
         .iter()
         .flat_map(|resource| cache.in_namespace(*resource, name).map(|object| (*resource, object)))
@@ -126,13 +119,12 @@ fn next_step(cache: &InformerCache, namespace: &CachedObject, ctx: &Ctx<'_>) -> 
 
     // Pods are deleted first, so that NetworkPolicies and the like protect them to the end.
     let pods_left = remaining.iter().any(|(resource, _)| *resource == PODS);
-    let mut writes = Vec::new();
-    for (resource, object) in &remaining {
-        let is_due = !pods_left || *resource == PODS;
-        if is_due && !object.meta.deleting() {
-            writes.push(Write::delete(*resource, object));
-        }
-    }
+    let writes: Vec<Write> = remaining
+        .iter()
+        .filter(|(resource, _)| !pods_left || *resource == PODS)
+        .filter(|(_, object)| !object.meta.deleting())
+        .map(|(resource, object)| Write::delete(*resource, object))
+        .collect();
     if let Some(plan) = delete_collections(&writes, name, ctx) {
         return plan;
     }
@@ -164,6 +156,16 @@ fn next_step(cache: &InformerCache, namespace: &CachedObject, ctx: &Ctx<'_>) -> 
     } else {
         plan.back_off(POLL)
     }
+}
+
+/// The namespaced resources in the cache, without those of the `aggregated` API versions.
+fn cached_resources(cache: &InformerCache, aggregated: &[String], ctx: &Ctx<'_>) -> Vec<Resource> {
+    let kinds = ctx.config.kinds.iter();
+    kinds
+        .filter(|kind| kind.namespaced && cache.watches(kind.resource))
+        .map(|kind| kind.resource)
+        .filter(|resource| !aggregated.iter().any(|version| version == resource.api_version))
+        .collect()
 }
 
 /// Updates the namespace's conditions, if they changed.

@@ -111,16 +111,11 @@ fn reconcile_pod(cache: &InformerCache, key: &Key) -> Plan {
 
     let tree = pod.tree();
     let namespace = &*pod.key.namespace;
-    let event = |claim: &str, why: &str| {
-        let message = format!("PodResourceClaim {claim}: {why}");
-        let reason = "FailedResourceClaimCreation";
-        Event::about(pod, "v1", "Pod", EventKind::Warning, reason, message)
-    };
 
     let entries = || api::Pod(&tree).spec().resource_claims();
     if let Some(excess) = entries().nth(MAX_POD_CLAIMS) {
         let why = format!("a Pod may have at most {MAX_POD_CLAIMS} resourceClaims");
-        return Plan::none().with_event(event(excess.name(), &why));
+        return Plan::none().with_event(creation_failed(pod, excess.name(), &why));
     }
 
     let mut writes = Vec::new();
@@ -143,17 +138,13 @@ fn reconcile_pod(cache: &InformerCache, key: &Key) -> Plan {
         let template_name = spec.map_or("", |spec| spec.resource_claim_template_name());
         let Some(template_object) = cache.get(TEMPLATES, &ObjectKey::new(namespace, template_name))
         else {
-            let why = format!(
-                "resource claim template {template_name:?}: resourceclaimtemplate.resource.k8s.io \
-                 {template_name:?} not found"
-            );
-            return Plan::none().with_event(event(entry, &why));
+            return Plan::none().with_event(template_not_found(pod, entry, template_name));
         };
 
         let write = new_claim(pod, entry, &template_object.tree());
         bytes += created_bytes(&write);
         writes.push(write);
-        refusal.get_or_insert_with(|| event(entry, "create ResourceClaim : "));
+        refusal.get_or_insert_with(|| creation_failed(pod, entry, "create ResourceClaim : "));
         if bytes >= BURST_BYTES {
             break;
         }
@@ -165,6 +156,20 @@ fn reconcile_pod(cache: &InformerCache, key: &Key) -> Plan {
     }
     writes.extend(reservations(cache, pod));
     Plan { on_refusal: refusal, ..Plan::writes(writes) }
+}
+
+fn creation_failed(pod: &CachedObject, claim: &str, why: &str) -> Event {
+    let message = format!("PodResourceClaim {claim}: {why}");
+    let reason = "FailedResourceClaimCreation";
+    Event::about(pod, "v1", "Pod", EventKind::Warning, reason, message)
+}
+
+fn template_not_found(pod: &CachedObject, claim: &str, template_name: &str) -> Event {
+    let why = format!(
+        "resource claim template {template_name:?}: resourceclaimtemplate.resource.k8s.io \
+                 {template_name:?} not found"
+    );
+    creation_failed(pod, claim, &why)
 }
 
 /// Whether an entry has a template, and the Pod's status names no claim for it that the Pod owns.

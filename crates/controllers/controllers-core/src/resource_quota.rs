@@ -207,12 +207,7 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 
     // Such a recount never lowers a usage that admission has charged.
     if key.resource == RAISE_ONLY {
-        let charged = resource_list(quota.status().used());
-        for (name, counted) in resource_list(api::ResourceQuotaStatus(&status).used()) {
-            if charged.get(&name).is_some_and(|charged| *charged > counted) {
-                status["used"][&name] = quota.status().used()[&name].clone();
-            }
-        }
+        keep_charged_usage(&mut status, quota);
     }
 
     drop_missing(&mut status["hard"], quota.status().hard());
@@ -227,5 +222,14 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         plan.back_off(UNSYNCED_RETRY)
     } else {
         plan.again_after(Duration::from_secs(SYNC_PERIOD - ctx.seed % (SYNC_PERIOD / 2)))
+    }
+}
+
+fn keep_charged_usage(status: &mut Value, quota: api::ResourceQuota<'_>) {
+    let charged = resource_list(quota.status().used());
+    for (name, counted) in resource_list(api::ResourceQuotaStatus(status).used()) {
+        if charged.get(&name).is_some_and(|charged| *charged > counted) {
+            status["used"][&name] = quota.status().used()[&name].clone();
+        }
     }
 }

@@ -156,11 +156,7 @@ pub(crate) fn reconcile(
     mut wanted: Vec<Group>,
 ) -> Plan {
     wanted.retain(|group| !group.endpoints.is_empty());
-    for family in families {
-        if !wanted.iter().any(|group| group.family == *family) {
-            wanted.push(Group { family: *family, ports: json!([]), endpoints: Vec::new() });
-        }
-    }
+    add_placeholder_groups(&mut wanted, families);
 
     // A slice from a backup, or of an earlier owner of this name, is replaced. The garbage
     // collector may be about to delete it.
@@ -189,6 +185,14 @@ pub(crate) fn reconcile(
     let obsolete = drafts.iter().filter_map(|draft| draft.object).chain(leftovers);
     Plan::writes(writes(slice_set, kept, existing.is_empty()))
         .then(obsolete.map(delete_slice).collect())
+}
+
+fn add_placeholder_groups(wanted: &mut Vec<Group>, families: &[Family]) {
+    for family in families {
+        if !wanted.iter().any(|group| group.family == *family) {
+            wanted.push(Group { family: *family, ports: json!([]), endpoints: Vec::new() });
+        }
+    }
 }
 
 fn draft(cached_slice: &CachedObject) -> Draft<'_> {

@@ -103,15 +103,20 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         update,
     };
 
+    sync_set(&set, &history)
+}
+
+/// Plans the next change to the Pods, or else updates the status and prunes the history.
+fn sync_set(set: &StatefulSetSync<'_>, history: &History<'_>) -> Plan {
     let refusal = set.too_many_claim_labels();
-    let plan =
-        if cached_set.meta.deleting() || refusal.is_some() { Plan::none() } else { set.plan() };
+    let leaves_pods_alone = set.object.meta.deleting() || refusal.is_some();
+    let plan = if leaves_pods_alone { Plan::none() } else { set.plan() };
     if plan.has_requests() {
-        return plan.first_if_refused(ctx, || set.status());
+        return plan.first_if_refused(set.ctx, || set.status());
     }
 
     let mut writes = Vec::from_iter(set.status());
-    writes.extend(set.truncate_history(&history));
+    writes.extend(set.truncate_history(history));
     let events = refusal.into_iter().chain(plan.events).collect();
     Plan { retry_after: plan.retry_after, events, ..Plan::writes(writes) }
 }

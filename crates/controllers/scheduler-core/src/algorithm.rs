@@ -209,27 +209,8 @@ impl SchedulingAlgorithm {
         state: &CycleState<'_>,
         shared: &mut SharedResults,
     ) -> Result<NodeIndex, Arc<FitError>> {
-        let named = match pre_filter(state) {
-            Ok(named) => named,
-            Err(Rejection { plugin, status }) => {
-                let message = alloc::format!("{}.", status.reasons.join(", "));
-                // Preemption cannot help. Only DynamicResources has a PostFilter to run.
-                let post_filter = match PLUGINS[plugin].name {
-                    "DynamicResources" => self.post_filter(state, &[]),
-                    _ => PostFilterResult {
-                        nomination: Nomination::Unchanged,
-                        message: String::new(),
-                    },
-                };
-                let plugins = PluginSet::of(plugin);
-                return Err(Arc::new(FitError::new(
-                    state.cache.len(),
-                    &message,
-                    plugins,
-                    post_filter,
-                )));
-            }
-        };
+        let named =
+            pre_filter(state).map_err(|rejection| self.pre_filter_error(state, rejection))?;
 
         let candidates: Vec<NodeIndex>;
         let nodes = match &named {
@@ -256,6 +237,17 @@ impl SchedulingAlgorithm {
             return Err(Arc::new(self.diagnose(&search, nodes, named.as_ref())));
         }
         Ok(self.select_host(state, shared, &feasible))
+    }
+
+    fn pre_filter_error(&mut self, state: &CycleState<'_>, rejection: Rejection) -> Arc<FitError> {
+        let Rejection { plugin, status } = rejection;
+        let message = alloc::format!("{}.", status.reasons.join(", "));
+        // Preemption cannot help. Only DynamicResources has a PostFilter to run.
+        let post_filter = match PLUGINS[plugin].name {
+            "DynamicResources" => self.post_filter(state, &[]),
+            _ => PostFilterResult { nomination: Nomination::Unchanged, message: String::new() },
+        };
+        Arc::new(FitError::new(state.cache.len(), &message, PluginSet::of(plugin), post_filter))
     }
 
     fn find_feasible(&mut self, search: &mut Search<'_>, nodes: &[NodeIndex]) -> Vec<NodeIndex> {
@@ -290,19 +282,7 @@ impl SchedulingAlgorithm {
             return *only;
         }
 
-        let mut totals = alloc::vec![0; feasible.len()];
-        run_scores(state, shared, feasible, |plugin, scores| {
-            let weight = state.profile().weights[plugin];
-            for (total, score) in totals.iter_mut().zip(scores) {
-                *total += weight * score;
-            }
-        });
-        if let Some(responses) = state.extender_responses {
-            let extender_scores = responses.prioritize(state, feasible);
-            for (total, score) in totals.iter_mut().zip(extender_scores) {
-                *total += score;
-            }
-        }
+        let totals = total_scores(state, shared, feasible);
 
         // Ties are broken at random.
         let best = totals.iter().copied().max().unwrap_or(0);
@@ -383,6 +363,29 @@ impl SchedulingAlgorithm {
         let parts = [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]];
         parts.join("-")
     }
+}
+
+/// For each node, the sum of the plugins' weighted scores and of the extenders' scores.
+fn total_scores(
+    state: &CycleState<'_>,
+    shared: &SharedResults,
+    feasible: &[NodeIndex],
+) -> Vec<i64> {
+    let mut totals = alloc::vec![0; feasible.len()];
+    run_scores(state, shared, feasible, |plugin, scores| {
+        let weight = state.profile().weights[plugin];
+        for (total, score) in totals.iter_mut().zip(scores) {
+            *total += weight * score;
+        }
+    });
+
+    if let Some(responses) = state.extender_responses {
+        let extender_scores = responses.prioritize(state, feasible);
+        for (total, score) in totals.iter_mut().zip(extender_scores) {
+            *total += score;
+        }
+    }
+    totals
 }
 
 /// Calls `report` with each plugin's scores for the feasible nodes, in 0..=100.

@@ -524,7 +524,7 @@ fn reclaim(cache: &InformerCache, cached_volume: &CachedObject, ctx: &Ctx<'_>) -
 
     let is_deleted_with_claim = &*volume.reclaim_policy == "Delete";
     let has_finalizer = cached_volume.meta.has_finalizer(PROVISIONER_FINALIZER);
-    let deleting = cached_volume.meta.deleting();
+    let is_deleting = cached_volume.meta.deleting();
     let put = |tree| Plan::writes([Write::put_exact(VOLUMES, cached_volume, "", tree)].into());
 
     // The finalizer follows the reclaim policy, and is removed after DeleteVolume.
@@ -532,22 +532,22 @@ fn reclaim(cache: &InformerCache, cached_volume: &CachedObject, ctx: &Ctx<'_>) -
         _ if !is_deleted_with_claim && has_finalizer => {
             put(without_finalizer(cached_volume, PROVISIONER_FINALIZER))
         }
-        "Bound" if is_deleted_with_claim && !has_finalizer && !deleting => {
+        "Bound" if is_deleted_with_claim && !has_finalizer && !is_deleting => {
             put(with_finalizer(cached_volume, PROVISIONER_FINALIZER))
         }
         "Released" if !is_still_released(cache, cached_volume) => Plan::cache_is_stale(),
-        "Released" if is_deleted_with_claim && (has_finalizer || !deleting) => {
+        "Released" if is_deleted_with_claim && (has_finalizer || !is_deleting) => {
             let plan = driver.and_then(|driver| delete(&driver, cached_volume, ctx));
-            plan.unwrap_or_else(|why| {
-                let kind = EventKind::Warning;
-                let reason = "VolumeFailedDelete";
-                let event =
-                    Event::about(cached_volume, "v1", "PersistentVolume", kind, reason, why);
-                Plan::none().with_event(event).back_off(FIRST_RETRY)
-            })
+            plan.unwrap_or_else(|message| failed_delete(cached_volume, message))
         }
         _ => Plan::none(),
     }
+}
+
+fn failed_delete(volume: &CachedObject, message: String) -> Plan {
+    let reason = "VolumeFailedDelete";
+    let event = Event::about(volume, "v1", "PersistentVolume", EventKind::Warning, reason, message);
+    Plan::none().with_event(event).back_off(FIRST_RETRY)
 }
 
 fn delete(

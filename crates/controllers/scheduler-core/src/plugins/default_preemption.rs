@@ -46,19 +46,20 @@ fn post_filter(
             let nomination = Nomination::Candidate(Candidate { node, victims });
             PostFilterResult { nomination, message: String::new() }
         }
-        Err(statuses) => {
-            let untried_nodes = state.cache.len() - statuses.len();
-            let unhelpful =
-                core::iter::repeat_n("Preemption is not helpful for scheduling", untried_nodes);
-            let reasons = statuses.iter().flat_map(|status| &status.reasons);
-            let reasons = reasons.map(|reason| &**reason).chain(unhelpful);
-
-            let node_count = state.cache.len();
-            let cause = histogram(reasons);
-            let message = alloc::format!("preemption: 0/{node_count} nodes are available: {cause}");
-            PostFilterResult { nomination: Nomination::None, message }
-        }
+        Err(statuses) => no_candidate(&statuses, state.cache.len()),
     }
+}
+
+/// Summarizes why preemption helps on no node. `statuses` are those of the nodes that were tried.
+fn no_candidate(statuses: &[Status], node_count: usize) -> PostFilterResult {
+    let untried_nodes = node_count - statuses.len();
+    let unhelpful = core::iter::repeat_n("Preemption is not helpful for scheduling", untried_nodes);
+    let reasons = statuses.iter().flat_map(|status| &status.reasons);
+    let reasons = reasons.map(|reason| &**reason).chain(unhelpful);
+
+    let cause = histogram(reasons);
+    let message = alloc::format!("preemption: 0/{node_count} nodes are available: {cause}");
+    PostFilterResult { nomination: Nomination::None, message }
 }
 
 /// Whether there will be room on the nominated node once its victims are gone.

@@ -307,19 +307,7 @@ pub(crate) fn reserve(
     for (key, claim) in &claims {
         let is_allocated = claim.allocation.is_some();
         awaited.push(AwaitedClaim { key: key.clone(), expects_reservation: !is_allocated });
-
-        // The new extended resource claim has no UID yet, and is created with its finalizer.
-        let patch =
-            |part, body| PreBindRequest::patch(Kind::ResourceClaim, key.clone(), part, body);
-        if is_allocated && !claim.is_reserved_for(&pod.uid) {
-            // Without a resourceVersion, so that Pods which share the claim do not conflict.
-            let status = json!({"reservedFor": reservation});
-            requests
-                .push(patch("status", json!({"metadata": {"uid": claim.uid}, "status": status})));
-        } else if !is_allocated && !claim.uid.is_empty() && !has_finalizer(claim) {
-            let metadata = json!({"uid": claim.uid, "finalizers": [FINALIZER]});
-            requests.push(patch("", json!({"metadata": metadata})));
-        }
+        requests.extend(first_patch(key, claim, pod, &reservation));
     }
 
     let mut pending = Vec::new();
@@ -340,6 +328,30 @@ pub(crate) fn reserve(
 
     pending.into_iter().for_each(|(key, write)| devices.assume(key, write));
     Ok((awaited, requests))
+}
+
+/// Reserves an allocated claim for the Pod, or adds the finalizer to an unallocated one.
+fn first_patch(
+    key: &ObjectKey,
+    claim: &ResourceClaim,
+    pod: &PodRef,
+    reservation: &Value,
+) -> Option<PreBindRequest> {
+    let patch = |part, body| PreBindRequest::patch(Kind::ResourceClaim, key.clone(), part, body);
+    let is_allocated = claim.allocation.is_some();
+    // The new extended resource claim has no UID yet, and is created with its finalizer.
+    let is_stored = !claim.uid.is_empty();
+
+    if is_allocated && !claim.is_reserved_for(&pod.uid) {
+        // Without a resourceVersion, so that Pods which share the claim do not conflict.
+        let status = json!({"reservedFor": reservation});
+        Some(patch("status", json!({"metadata": {"uid": claim.uid}, "status": status})))
+    } else if !is_allocated && is_stored && !has_finalizer(claim) {
+        let metadata = json!({"uid": claim.uid, "finalizers": [FINALIZER]});
+        Some(patch("", json!({"metadata": metadata})))
+    } else {
+        None
+    }
 }
 
 /// The binding progress of an assumed Pod's claims.
