@@ -357,17 +357,24 @@ impl PodSpec {
             condition.kind == "PodResizePending" && condition.reason == "Infeasible"
         });
 
-        let pod_level = self.resources.as_mut().and_then(|it| it.requests.as_mut());
-        if let Some((requests, actual)) = pod_level.zip(status.resources.as_ref()) {
-            let mut effective = if is_infeasible { RequestList::new() } else { requests.clone() };
-            for list in [&actual.requests, &status.allocated_resources].into_iter().flatten() {
-                raise(&mut effective, list);
-            }
-            for (name, amount) in requests {
-                *amount = effective.remove(name).unwrap_or_else(|| "0".to_owned());
-            }
-        }
+        self.count_pod_level_status(status, is_infeasible);
+        self.count_container_statuses(status, is_infeasible);
+    }
 
+    fn count_pod_level_status(&mut self, status: &PodStatus, is_infeasible: bool) {
+        let pod_level = self.resources.as_mut().and_then(|it| it.requests.as_mut());
+        let (Some(requests), Some(actual)) = (pod_level, &status.resources) else { return };
+
+        let mut effective = if is_infeasible { RequestList::new() } else { requests.clone() };
+        for list in [&actual.requests, &status.allocated_resources].into_iter().flatten() {
+            raise(&mut effective, list);
+        }
+        for (name, amount) in requests {
+            *amount = effective.remove(name).unwrap_or_else(|| "0".to_owned());
+        }
+    }
+
+    fn count_container_statuses(&mut self, status: &PodStatus, is_infeasible: bool) {
         let sidecars = self.init_containers.iter_mut().filter(|container| container.is_sidecar());
         for container in self.containers.iter_mut().chain(sidecars) {
             let lists = [&status.container_statuses, &status.init_container_statuses];

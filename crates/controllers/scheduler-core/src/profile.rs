@@ -197,28 +197,8 @@ impl Profile {
                 self.ignored_groups = strings(&args["ignoredResourceGroups"]);
                 self.configure_scoring(&args["scoringStrategy"], &format!("{path}.scoringStrategy"))
             }
-            "PodTopologySpread" => {
-                let list = TopologySpreadConstraint::read_defaults(&args["defaultConstraints"]);
-                let list = list.map_err(|error| format!("{path}.defaultConstraints{error}"))?;
-                match args["defaultingType"].as_str() {
-                    Some("List") => self.spread = Some(list.into()),
-                    None | Some("System") if list.is_empty() => {}
-                    _ => {
-                        return Err(format!("{path}: defaultConstraints need defaultingType List"));
-                    }
-                }
-                Ok(())
-            }
-            "NodeResourcesBalancedAllocation" => {
-                let resources = weighted(&args["resources"]);
-                if resources.iter().any(|(_, weight)| *weight != 1) {
-                    return Err(format!("{path}.resources: each weight must be 1"));
-                }
-                if !resources.is_empty() {
-                    self.balanced = resources.into_iter().map(|(name, _)| name).collect();
-                }
-                Ok(())
-            }
+            "PodTopologySpread" => self.configure_spread(args, path),
+            "NodeResourcesBalancedAllocation" => self.configure_balance(args, path),
             "DynamicResources" => self.configure_dra(args, path),
             "NodeAffinity" => {
                 let added = &args["addedAffinity"];
@@ -245,6 +225,30 @@ impl Profile {
             }
             _ => Err(format!("{path}: the plugin {name:?} takes no arguments")),
         }
+    }
+
+    fn configure_spread(&mut self, args: &Value, path: &str) -> Result<(), String> {
+        let list = TopologySpreadConstraint::read_defaults(&args["defaultConstraints"]);
+        let list = list.map_err(|error| format!("{path}.defaultConstraints{error}"))?;
+        match args["defaultingType"].as_str() {
+            Some("List") => self.spread = Some(list.into()),
+            None | Some("System") if list.is_empty() => {}
+            _ => {
+                return Err(format!("{path}: defaultConstraints need defaultingType List"));
+            }
+        }
+        Ok(())
+    }
+
+    fn configure_balance(&mut self, args: &Value, path: &str) -> Result<(), String> {
+        let resources = weighted(&args["resources"]);
+        if resources.iter().any(|(_, weight)| *weight != 1) {
+            return Err(format!("{path}.resources: each weight must be 1"));
+        }
+        if !resources.is_empty() {
+            self.balanced = resources.into_iter().map(|(name, _)| name).collect();
+        }
+        Ok(())
     }
 
     fn configure_scoring(&mut self, strategy: &Value, path: &str) -> Result<(), String> {

@@ -602,30 +602,35 @@ impl Scheduler {
                 self.queue.add_after_error(pod, now);
             }
             Err(Unplaced::Unfit(error)) => {
-                self.attempts.unschedulable += 1;
-                self.end_attempt(&pod, "unschedulable");
-                if !error.deallocation.is_empty() {
-                    let requests = error.deallocation.clone();
-                    self.actions.push_back(Action::PreBind(pod.reference(), requests));
-                }
-
-                let nominated = match &error.nomination {
-                    Nomination::Unchanged => None,
-                    Nomination::None => {
-                        self.withdraw(&pod.key);
-                        Some(String::new())
-                    }
-                    Nomination::Candidate(candidate) => Some(self.preempt(&pod, candidate, now)),
-                };
-
-                self.explain(&mut pod, "Unschedulable", &error.message, nominated, now);
-                self.queue.add_unschedulable(pod, error.plugins, now);
+                self.handle_unschedulable(pod, &error, now);
                 if has_cache_changed {
                     // Events during the extender calls may have made it schedulable.
                     self.queue.move_to_backoff(&key);
                 }
             }
         }
+    }
+
+    /// Acts on the PostFilter result, reports the Pod as unschedulable, and queues it.
+    fn handle_unschedulable(&mut self, mut pod: QueuedPodInfo, error: &FitError, now: Timestamp) {
+        self.attempts.unschedulable += 1;
+        self.end_attempt(&pod, "unschedulable");
+        if !error.deallocation.is_empty() {
+            let requests = error.deallocation.clone();
+            self.actions.push_back(Action::PreBind(pod.reference(), requests));
+        }
+
+        let nominated = match &error.nomination {
+            Nomination::Unchanged => None,
+            Nomination::None => {
+                self.withdraw(&pod.key);
+                Some(String::new())
+            }
+            Nomination::Candidate(candidate) => Some(self.preempt(&pod, candidate, now)),
+        };
+
+        self.explain(&mut pod, "Unschedulable", &error.message, nominated, now);
+        self.queue.add_unschedulable(pod, error.plugins, now);
     }
 
     /// Assumes the Pod on its node, and starts PreBind or the binding.

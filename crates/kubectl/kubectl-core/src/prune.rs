@@ -116,6 +116,22 @@ impl<'m> ApplySet<'m> {
 
     /// The extent that an existing parent records. It must belong to kubectl and to this set.
     pub fn recorded(&self, parent: &Value) -> Result<Extent> {
+        self.check_parent(parent)?;
+
+        let annotations = &parent["metadata"]["annotations"];
+
+        let words = |key: &str| {
+            let words = annotations[key].as_str().unwrap_or_default().split(',');
+            words.filter(|word| !word.is_empty()).map(String::from).collect()
+        };
+        let mut extent = Extent { kinds: words(KINDS), namespaces: words(NAMESPACES) };
+        if !self.parent.namespace.is_empty() {
+            extent.namespaces.insert(self.parent.namespace.clone());
+        }
+        Ok(extent)
+    }
+
+    fn check_parent(&self, parent: &Value) -> Result<()> {
         let parent_name = format!(
             "{}.{}/{}",
             self.parent.resource.plural, self.parent.resource.group, self.parent.name
@@ -148,16 +164,7 @@ impl<'m> ApplySet<'m> {
         if !annotations[KINDS].is_string() {
             return refuse(format!("is missing required annotation {KINDS:?}"));
         }
-
-        let words = |key: &str| {
-            let words = annotations[key].as_str().unwrap_or_default().split(',');
-            words.filter(|word| !word.is_empty()).map(String::from).collect()
-        };
-        let mut extent = Extent { kinds: words(KINDS), namespaces: words(NAMESPACES) };
-        if !self.parent.namespace.is_empty() {
-            extent.namespaces.insert(self.parent.namespace.clone());
-        }
-        Ok(extent)
+        Ok(())
     }
 
     /// The server-side apply configuration that records an extent in the parent.

@@ -160,28 +160,9 @@ impl Call {
         stdin: &[u8],
         since: &str,
     ) -> Result<Self, Failure> {
-        let command_name = variable("CNI_COMMAND");
-        let entry = Command::ALL.iter().find(|(name, _)| *name == command_name);
-        let needs = entry.map_or(&[][..], |(_, command)| command.needs());
-
-        let mut missing: Vec<&str> =
-            needs.iter().copied().filter(|name| variable(name).is_empty()).collect();
-        if command_name.is_empty() {
-            missing.insert(0, "CNI_COMMAND");
-        }
-        if !missing.is_empty() {
-            let missing = missing.join(",");
-            let message = format!("required env variables [{missing}] missing");
-            return Err(Failure::new(Failure::ENVIRONMENT, message));
-        }
-
-        let Some((_, command)) = entry else {
-            let message = format!("unknown CNI_COMMAND: {command_name}");
-            return Err(Failure::new(Failure::ENVIRONMENT, message));
-        };
-
+        let command = read_command(&variable)?;
         let mut call = Self {
-            command: *command,
+            command,
             container: variable("CNI_CONTAINERID"),
             netns: variable("CNI_NETNS"),
             interface: variable("CNI_IFNAME"),
@@ -191,10 +172,11 @@ impl Call {
             version: String::new(),
             config: Map::new(),
         };
-        if needs.contains(&"CNI_CONTAINERID") {
+
+        if command.needs().contains(&"CNI_CONTAINERID") {
             call.validate_names()?;
         }
-        if *command != Command::Version {
+        if command != Command::Version {
             call.read_config(stdin, since)?;
         }
         Ok(call)
@@ -333,6 +315,30 @@ impl Call {
             attachments.ok_or_else(|| Failure::from("cni.dev/valid-attachments is missing"))?;
         parse(attachments.clone()).map_err(Failure::from)
     }
+}
+
+/// Parses `CNI_COMMAND`, and requires the variables that the command needs.
+fn read_command(variable: &impl Fn(&str) -> String) -> Result<Command, Failure> {
+    let command_name = variable("CNI_COMMAND");
+    let entry = Command::ALL.iter().find(|(name, _)| *name == command_name);
+    let needs = entry.map_or(&[][..], |(_, command)| command.needs());
+
+    let mut missing: Vec<&str> =
+        needs.iter().copied().filter(|name| variable(name).is_empty()).collect();
+    if command_name.is_empty() {
+        missing.insert(0, "CNI_COMMAND");
+    }
+    if !missing.is_empty() {
+        let missing = missing.join(",");
+        let message = format!("required env variables [{missing}] missing");
+        return Err(Failure::new(Failure::ENVIRONMENT, message));
+    }
+
+    let Some((_, command)) = entry else {
+        let message = format!("unknown CNI_COMMAND: {command_name}");
+        return Err(Failure::new(Failure::ENVIRONMENT, message));
+    };
+    Ok(*command)
 }
 
 /// The supported CNI versions, starting at `since`.

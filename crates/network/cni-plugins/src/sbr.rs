@@ -50,6 +50,16 @@ fn add(call: &Call) -> Result<Success, Failure> {
     }
 
     // Without a configured table, each address gets a free one, to which the link's routes move.
+    move_to_free_tables(call, &mut netns, &ips, &config)?;
+    Ok(result)
+}
+
+fn move_to_free_tables(
+    call: &Call,
+    netns: &mut Netns,
+    ips: &[&Ip],
+    config: &SourceRoutingConfig,
+) -> Result<(), Failure> {
     let dev = netns.link(&call.interface)?;
     let mut used_tables = Vec::new();
     let mut link_routes = Vec::new();
@@ -64,12 +74,12 @@ fn add(call: &Call) -> Result<Success, Failure> {
     }
 
     let mut free_tables = (FIRST_TABLE..).filter(|table| !used_tables.contains(table));
-    for ip in &ips {
+    for ip in ips {
         let table = free_tables.next().ok_or("no routing table is free")?;
-        add_source_table(&mut netns, &dev, ip, &config, (table, &link_routes))?;
+        add_source_table(netns, &dev, ip, config, (table, &link_routes))?;
     }
-    clean_main_table(&mut netns, &dev, &ips, &config, &link_routes)?;
-    Ok(result)
+    clean_main_table(netns, &dev, ips, config, &link_routes)?;
+    Ok(())
 }
 
 /// Adds the rule and the routing table for one source address.

@@ -165,11 +165,7 @@ async fn serve(
         state.advance(Phase::Stopping);
         sleep(STOP_TIMEOUT).await;
     };
-    let drain_deadline = async {
-        Phase::Draining.reached(&state.phase.subscribe()).await;
-        state.is_released.subscribe().wait_for(|it| *it).await.ok();
-        sleep(DRAIN_TIMEOUT).await;
-    };
+    let drain_deadline = until_drain_timeout(&state);
 
     tokio::select! {
         result = servers => return result,
@@ -179,6 +175,13 @@ async fn serve(
     }
     warn!("the data plane's drain has timed out; closing the remaining connections");
     Ok(())
+}
+
+/// Completes [`DRAIN_TIMEOUT`] after the process has begun to drain and is released.
+async fn until_drain_timeout(state: &State) {
+    Phase::Draining.reached(&state.phase.subscribe()).await;
+    state.is_released.subscribe().wait_for(|it| *it).await.ok();
+    sleep(DRAIN_TIMEOUT).await;
 }
 
 /// Binds the control socket. Without a predecessor, a failing disk only ties this process to knarr.
@@ -275,12 +278,7 @@ async fn accept(state: &Arc<State>, listener: Option<UnixListener>) {
 async fn follow_socket(state: &State, mut predecessor: Option<Channel>) -> &'static str {
     let Some(bound_inode) = state.inode else {
         // Without a control socket, this process lives only as long as its starter.
-        while state.has_starter.load(Ordering::Relaxed) {
-            if *state.is_ready.borrow() {
-                state.advance(Phase::Serving);
-            }
-            state.check_socket.notified().await;
-        }
+        serve_while_starter_lives(state).await;
         return "knarr has ended";
     };
 
@@ -307,6 +305,21 @@ async fn follow_socket(state: &State, mut predecessor: Option<Channel>) -> &'sta
         }
     }
 
+    drain_while_successor_lives(state).await;
+    "it has no control socket and no successor"
+}
+
+async fn serve_while_starter_lives(state: &State) {
+    while state.has_starter.load(Ordering::Relaxed) {
+        if *state.is_ready.borrow() {
+            state.advance(Phase::Serving);
+        }
+        state.check_socket.notified().await;
+    }
+}
+
+async fn drain_while_successor_lives(state: &State) {
+    let socket = &state.config.socket;
     let may_have_successor = || !matches!(socket.pid(), Ok(None));
     if may_have_successor() {
         info!(role = socket.role.name(), "the data plane is replaced; draining");
@@ -315,7 +328,6 @@ async fn follow_socket(state: &State, mut predecessor: Option<Channel>) -> &'sta
     while may_have_successor() {
         sleep(SOCKET_CHECK_INTERVAL).await;
     }
-    "it has no control socket and no successor"
 }
 
 async fn until_orphaned(state: &State) -> &'static str {

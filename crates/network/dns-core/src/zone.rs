@@ -278,24 +278,33 @@ impl Zone {
         wanted: impl Fn(&str, &str) -> bool,
     ) -> (Vec<Record>, Vec<(String, IpAddr)>) {
         let is_selected = |name: &str, protocol: &str| !name.is_empty() && wanted(name, protocol);
-        if !service.headless {
-            let mut ports =
-                service.ports.iter().filter(|p| is_selected(&p.name, p.protocol.name())).peekable();
-            if ports.peek().is_none() {
-                return Default::default();
-            }
-
-            let name = self.name_of(key);
-            let record = |port| Record::Service { weight: 100, port, target: name.clone() };
-            let records: Vec<Record> = ports.map(|port| record(port.port)).collect();
-            let hosts = service.cluster_ips.iter().map(|ip| (name.clone(), *ip));
-            return (records, hosts.collect());
+        if service.headless {
+            return self.headless_srv_records(key, is_selected);
         }
 
-        // A headless Service has one target for each ready endpoint and selected port.
+        let mut ports =
+            service.ports.iter().filter(|p| is_selected(&p.name, p.protocol.name())).peekable();
+        if ports.peek().is_none() {
+            return Default::default();
+        }
+
+        let name = self.name_of(key);
+        let record = |port| Record::Service { weight: 100, port, target: name.clone() };
+        let records: Vec<Record> = ports.map(|port| record(port.port)).collect();
+        let hosts = service.cluster_ips.iter().map(|ip| (name.clone(), *ip));
+        (records, hosts.collect())
+    }
+
+    /// A headless Service has one target for each ready endpoint and selected port.
+    fn headless_srv_records(
+        &self,
+        key: &Key,
+        is_selected: impl Fn(&str, &str) -> bool,
+    ) -> (Vec<Record>, Vec<(String, IpAddr)>) {
         let mut targets = BTreeSet::new();
         let mut hosts = BTreeSet::new();
         let mut remaining = MAX_SRV_RECORDS;
+
         for (_, slice) in self.services.slices(key) {
             let ready = Vec::from_iter(slice.endpoints.iter().filter(|endpoint| endpoint.ready));
             for port in slice.ports.iter().filter(|p| is_selected(&p.name, p.protocol.name())) {

@@ -162,16 +162,7 @@ pub(crate) fn resolve_gateway<C: Clone + PartialEq>(
         listener.is_served &= !is_refused;
     }
 
-    let programmed = if !accepted.is_true {
-        Condition::bad("Programmed", "Invalid", "the Gateway is not accepted")
-    } else if !listeners.iter().any(|listener| listener.is_served) {
-        Condition::bad("Programmed", "Invalid", "no listener is served")
-    } else if let Some(address) = unusable {
-        let message = format!("{address} is not an address of the gateway");
-        Condition::bad("Programmed", "AddressNotUsable", message)
-    } else {
-        Condition::good("Programmed")
-    };
+    let programmed = programmed_condition(&accepted, &listeners, unusable);
 
     let mut conditions = vec![accepted, programmed];
     if clients::is_insecure(gateway) {
@@ -179,6 +170,23 @@ pub(crate) fn resolve_gateway<C: Clone + PartialEq>(
         conditions.push(Condition { reason: "ConfigurationChanged", ..insecure });
     }
     ResolvedGateway { listeners, conditions, addresses, references }
+}
+
+fn programmed_condition<C>(
+    accepted: &Condition,
+    listeners: &[Listener<C>],
+    unusable_address: Option<String>,
+) -> Condition {
+    if !accepted.is_true {
+        Condition::bad("Programmed", "Invalid", "the Gateway is not accepted")
+    } else if !listeners.iter().any(|listener| listener.is_served) {
+        Condition::bad("Programmed", "Invalid", "no listener is served")
+    } else if let Some(address) = unusable_address {
+        let message = format!("{address} is not an address of the gateway");
+        Condition::bad("Programmed", "AddressNotUsable", message)
+    } else {
+        Condition::good("Programmed")
+    }
 }
 
 pub(crate) struct ResolvedListenerSet<C> {
@@ -208,9 +216,8 @@ pub(crate) fn resolve_listener_set<C: Clone + PartialEq>(
     }
 
     let gateway_listeners = cluster.listeners.get(&(Kind::Gateway, gateway_key.clone()));
-    if !accepted_condition(gateway, gateway_listeners.map_or(&[][..], Vec::as_slice), cluster)
-        .is_true
-    {
+    let gateway_listeners = gateway_listeners.map_or(&[][..], Vec::as_slice);
+    if !accepted_condition(gateway, gateway_listeners, cluster).is_true {
         let message = "the Gateway is not accepted";
         return refused_set("ParentNotAccepted", "ParentNotProgrammed", message, references);
     }

@@ -313,16 +313,12 @@ impl<C: Clone + PartialEq> Model<C> {
             let had_status = self.offers.get(&id).is_some_and(|offer| offer.has_status);
             offer.has_status = status.is_some();
 
-            let (kind, key) = &id;
-            if offer.has_auth_url {
-                self.auth_problems.insert(key.clone(), None);
-            } else if *kind == Kind::Ingress {
-                self.auth_problems.remove(key);
-            }
+            self.track_auth_url(&id, &offer);
 
             places.extend(self.replace(&id, offer));
 
-            let is_route = *kind > Kind::ListenerSet;
+            let (kind, _) = id;
+            let is_route = kind > Kind::ListenerSet;
             if let Some(status) = status {
                 self.statuses.insert(id, status);
             } else if had_status && is_route {
@@ -351,6 +347,15 @@ impl<C: Clone + PartialEq> Model<C> {
         }
         self.update_defaults();
         self.router.clone()
+    }
+
+    /// Keeps an entry in `auth_problems` for each Ingress with an `auth-url`.
+    fn track_auth_url(&mut self, (kind, key): &Id, offer: &Offer<C>) {
+        if offer.has_auth_url {
+            self.auth_problems.insert(key.clone(), None);
+        } else if *kind == Kind::Ingress {
+            self.auth_problems.remove(key);
+        }
     }
 
     fn serving_namespaces(&self, port: LocalPort, host: &str) -> Vec<Box<str>> {

@@ -142,29 +142,34 @@ impl<C> HostTable<C> {
                 continue;
             }
 
-            let external = entry.rule.checks.iter().find(|it| matches!(***it, Check::External(_)));
-            if let Some(check) = external {
-                table.protected.push((entry.clone(), check.clone()));
-            }
-
-            let bucket = match &entry.path {
-                PathMatch::Exact(path) => table.exact.entry(path.clone()).or_default(),
-                PathMatch::Prefix(path) => {
-                    table.longest = table.longest.max(path.len());
-                    table.prefixes.entry(path.clone()).or_default()
-                }
-                PathMatch::Location { path, .. } => {
-                    table.locations.entry(path.len()).or_default().entry(path.clone()).or_default()
-                }
-                PathMatch::Regex(_) => &mut table.regexes,
-            };
-            bucket.push(entry);
+            table.index_entry(entry);
         }
 
         let applies = |guard: &Guard| uses_regex || !guard.needs_regex;
         table.guarded.retain(|entry| entry.guard.as_ref().is_some_and(applies));
         table.sort_by_precedence();
         table
+    }
+
+    /// Indexes an entry by its path, and records its external authentication.
+    fn index_entry(&mut self, entry: Arc<Entry>) {
+        let external = entry.rule.checks.iter().find(|it| matches!(***it, Check::External(_)));
+        if let Some(check) = external {
+            self.protected.push((entry.clone(), check.clone()));
+        }
+
+        let bucket = match &entry.path {
+            PathMatch::Exact(path) => self.exact.entry(path.clone()).or_default(),
+            PathMatch::Prefix(path) => {
+                self.longest = self.longest.max(path.len());
+                self.prefixes.entry(path.clone()).or_default()
+            }
+            PathMatch::Location { path, .. } => {
+                self.locations.entry(path.len()).or_default().entry(path.clone()).or_default()
+            }
+            PathMatch::Regex(_) => &mut self.regexes,
+        };
+        bucket.push(entry);
     }
 
     fn sort_by_precedence(&mut self) {

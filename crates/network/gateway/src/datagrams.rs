@@ -51,7 +51,6 @@ pub(crate) async fn serve(
     quotas.start_gauges();
 
     let listener = Arc::new(Listener { socket, answer: vec![0; MAX_DATAGRAM].into() });
-    let (_, (port_number, _)) = port;
     let pool = Pool::new(quotas.clone());
     let mut flows: HashMap<SocketAddr, (Arc<Flow>, AbortHandle)> = HashMap::new();
     let mut tasks = JoinSet::new();
@@ -79,18 +78,8 @@ pub(crate) async fn serve(
         }
 
         if !flows.contains_key(&client)
-            && let Some(target) = endpoint(&current, port, &pool)
-            && let Ok(client_slot) = quotas.udp_client_flows.acquire(Holder::client(client.ip()))
-            && let Ok(port_slot) = quotas.udp_port_flows.acquire(Holder::Port(port_number))
-            && let Ok(socket) = target.udp()
+            && let Some(flow) = open_flow(client, port, &current, &pool, &quotas)
         {
-            let flow = Arc::new(Flow {
-                client,
-                endpoint: target.address,
-                socket,
-                used: Notify::new(),
-                _slots: [client_slot, port_slot],
-            });
             let task = tasks.spawn(forward_replies(flow.clone(), listener.clone()));
             flows.insert(client, (flow, task));
         }
@@ -101,6 +90,29 @@ pub(crate) async fn serve(
             flow.used.notify_one();
         }
     }
+}
+
+/// `None` if the port has no endpoint, a quota is exhausted, or no socket can be opened.
+fn open_flow(
+    client: SocketAddr,
+    port: LocalPort,
+    current: &Current,
+    pool: &Pool,
+    quotas: &Quotas,
+) -> Option<Arc<Flow>> {
+    let (_, (port_number, _)) = port;
+    let target = endpoint(current, port, pool)?;
+    let client_slot = quotas.udp_client_flows.acquire(Holder::client(client.ip())).ok()?;
+    let port_slot = quotas.udp_port_flows.acquire(Holder::Port(port_number)).ok()?;
+    let socket = target.udp().ok()?;
+
+    Some(Arc::new(Flow {
+        client,
+        endpoint: target.address,
+        socket,
+        used: Notify::new(),
+        _slots: [client_slot, port_slot],
+    }))
 }
 
 fn endpoint(current: &Current, port: LocalPort, pool: &Pool) -> Option<Target> {

@@ -257,13 +257,7 @@ impl Proxy {
         let header = |name: &str| joined_values(request.headers(), name);
 
         // An authentication subrequest may be routed at another port than the client's.
-        let (_, (number, protocol)) = port;
-        let (_, arrival_port) = self.port;
-        let is_https = if (number, protocol) == arrival_port {
-            self.forwarded.scheme() == "https"
-        } else {
-            protocol == Protocol::Tls
-        };
+        let is_https = self.is_https_at(port);
 
         let head = RequestHead {
             client: self.client,
@@ -294,6 +288,17 @@ impl Proxy {
             backend = find_backend(router, rule.backends.first());
         }
         Ok(Verdict { host, method: request.method().clone(), decision, turn, chosen, backend })
+    }
+
+    /// At the client's own port, the forwarded scheme decides; at any other, the port's protocol.
+    fn is_https_at(&self, port: LocalPort) -> bool {
+        let (_, (number, protocol)) = port;
+        let (_, arrival_port) = self.port;
+        if (number, protocol) == arrival_port {
+            self.forwarded.scheme() == "https"
+        } else {
+            protocol == Protocol::Tls
+        }
     }
 
     /// The request's URL, for redirects and rewrites.

@@ -146,7 +146,7 @@ pub async fn run(
     informers: Informers,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), NetError> {
-    let (send, mut items) = mpsc::channel(MAX_ITEMS);
+    let (send, mut node_changes) = mpsc::channel(MAX_ITEMS);
     let mut tasks = JoinSet::new();
     tasks.spawn(informers.subscribe(Scope::network_of_nodes(), send));
 
@@ -158,12 +158,12 @@ pub async fn run(
     loop {
         let needs_retry = routes.nodes.is_synced() && !routes.done;
         tokio::select! {
-            Some((_, change)) = items.recv() => {
+            Some((_, change)) = node_changes.recv() => {
                 match routes.nodes.apply(&change) {
                     Ok(has_changed) => routes.done &= !has_changed,
                     Err(error) => warn!(%error, "failed to decode a Node; ignoring it"),
                 }
-                if items.is_empty() {
+                if node_changes.is_empty() {
                     routes.commit().await;
                 }
             }

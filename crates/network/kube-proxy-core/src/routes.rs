@@ -149,18 +149,7 @@ impl NodeTable {
         links: &[Cidr],
         selection: &Selection,
     ) -> RoutePlan {
-        let mut plan = RoutePlan::default();
-        if let Some((_, node)) = self.iter().find(|(name, _)| *name == node_name) {
-            plan.own_pods = node.pod_cidrs.clone();
-            plan.local_addresses = node.internal.clone();
-            // With a WireGuard key, the plan has peers, and all routes use them.
-            plan.peers = node.key.is_some().then(Vec::new);
-
-            // An InternalIP on none of the links may be translated to an unlisted address.
-            if node.internal.iter().all(|ip| links.iter().any(|link| link.contains(*ip))) {
-                plan.tunnel_destinations.extend(&node.addresses);
-            }
-        }
+        let mut plan = self.local_plan(node_name, links);
 
         let routers = self.pod_routers(node_name).unwrap_or_default();
         let external = self.wireguard_endpoints(node_name).unwrap_or_default();
@@ -205,6 +194,23 @@ impl NodeTable {
                 }
                 plan.routes.insert(PodRoute { pods: *pods, way });
             }
+        }
+        plan
+    }
+
+    /// A plan with the node's own ranges and addresses, and no routes yet.
+    fn local_plan(&self, node_name: &str, links: &[Cidr]) -> RoutePlan {
+        let mut plan = RoutePlan::default();
+        let Some((_, node)) = self.iter().find(|(name, _)| *name == node_name) else { return plan };
+
+        plan.own_pods = node.pod_cidrs.clone();
+        plan.local_addresses = node.internal.clone();
+        // With a WireGuard key, the plan has peers, and all routes use them.
+        plan.peers = node.key.is_some().then(Vec::new);
+
+        // An InternalIP on none of the links may be translated to an unlisted address.
+        if node.internal.iter().all(|ip| links.iter().any(|link| link.contains(*ip))) {
+            plan.tunnel_destinations.extend(&node.addresses);
         }
         plan
     }

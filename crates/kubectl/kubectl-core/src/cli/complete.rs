@@ -111,14 +111,9 @@ pub(super) fn complete<'t>(
     }
     let is_valid = invocation.parse(&rest).is_ok() && invocation.dash.is_none();
 
-    let mut inline_flag = None;
-    let mut inline_value = None;
-    if let Some((name, value)) = typed.split_once('=')
-        && let Some(flag) = named_flag(&invocation, name)
-    {
-        inline_flag = Some(flag);
-        inline_value = Some(value);
-    }
+    let assignment = typed.split_once('=');
+    let (inline_flag, inline_value) =
+        assignment.and_then(|(name, value)| Some((named_flag(&invocation, name)?, value))).unzip();
 
     let mut completion = Completion {
         invocation,

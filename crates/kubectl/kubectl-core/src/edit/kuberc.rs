@@ -42,16 +42,7 @@ pub fn set(flags: &Invocation<'_>, old: &Value) -> Result<Value> {
 
 fn set_entry(flags: &Invocation<'_>, file: &mut Value, section: &str) -> Result<()> {
     let is_alias = section == "aliases";
-    let prepended = flags.list("prependarg");
-    let appended = flags.list("appendarg");
-
-    Error::when(is_alias && !flags.has("name"), "--name is required when --section=aliases")?;
-    let problem = "--name should not be specified when --section=defaults";
-    Error::when(!is_alias && flags.has("name"), problem)?;
-    let problem = "--prependarg and --appendarg are only valid for --section=aliases";
-    Error::when(!is_alias && prepended.len() + appended.len() > 0, problem)?;
-    let problem = "--command is required when --section=aliases or --section=defaults";
-    Error::when(!flags.has("command"), problem)?;
+    check_entry_flags(flags, is_alias)?;
 
     let options = flags.list("option").iter().map(|it| option(it)).collect::<Result<Vec<_>>>()?;
     let id_field = if is_alias { "name" } else { "command" };
@@ -74,8 +65,8 @@ fn set_entry(flags: &Invocation<'_>, file: &mut Value, section: &str) -> Result<
     entries[index]["command"] = flags.text("command").into();
     let lists = [
         ("options", json!(options)),
-        ("prependArgs", json!(prepended)),
-        ("appendArgs", json!(appended)),
+        ("prependArgs", json!(flags.list("prependarg"))),
+        ("appendArgs", json!(flags.list("appendarg"))),
     ];
     for (field, list) in lists.into_iter().filter(|(_, list)| elements(list).next().is_some()) {
         entries[index][field] = list;
@@ -83,6 +74,20 @@ fn set_entry(flags: &Invocation<'_>, file: &mut Value, section: &str) -> Result<
 
     file[section] = entries.into();
     Ok(())
+}
+
+fn check_entry_flags(flags: &Invocation<'_>, is_alias: bool) -> Result<()> {
+    Error::when(is_alias && !flags.has("name"), "--name is required when --section=aliases")?;
+    let problem = "--name should not be specified when --section=defaults";
+    Error::when(!is_alias && flags.has("name"), problem)?;
+
+    let prepended = flags.list("prependarg");
+    let appended = flags.list("appendarg");
+    let problem = "--prependarg and --appendarg are only valid for --section=aliases";
+    Error::when(!is_alias && prepended.len() + appended.len() > 0, problem)?;
+
+    let problem = "--command is required when --section=aliases or --section=defaults";
+    Error::when(!flags.has("command"), problem)
 }
 
 fn option(pair: &str) -> Result<Value> {

@@ -279,7 +279,6 @@ impl Generator<'_> {
 
     /// Applies the debug profile to a Pod, unless it is a copy that only changes images.
     fn apply_pod_profile(&self, pod: &mut Value, style: Style, container: &str) {
-        let flags = self.flags;
         let profile = self.flags.text("profile");
         if style == Style::Node && !matches!(profile, "baseline" | "restricted") {
             for field in ["hostNetwork", "hostPID", "hostIPC"] {
@@ -290,9 +289,15 @@ impl Generator<'_> {
             }
         }
 
-        if style != Style::Copy || container.is_empty() {
-            return;
+        if style == Style::Copy && !container.is_empty() {
+            self.adapt_copy(pod, profile);
         }
+    }
+
+    /// Removes from a copied Pod what no `--keep-*` flag retains, and shares its process namespace.
+    /// The legacy profile only removes the labels.
+    fn adapt_copy(&self, pod: &mut Value, profile: &str) {
+        let flags = self.flags;
         if profile == "legacy" || !flags.is_on("keep-labels") {
             map_at(pod, "/metadata").remove("labels");
         }

@@ -58,20 +58,7 @@ impl Generator<'_> {
     fn exposed_ports(&self, source: &Value) -> Result<Vec<Value>> {
         let flags = self.flags;
         let declared = declared_ports(source);
-        let mut numbers: Vec<i64> = Vec::new();
-        if flags.has("port") {
-            for text in flags.text("port").split(',') {
-                numbers.push(port(text)?.into());
-            }
-        } else {
-            for (number, _) in &declared {
-                if !numbers.contains(number) {
-                    numbers.push(*number);
-                }
-            }
-        }
-        let problem = "couldn't find port via --port flag or introspection";
-        Error::when(numbers.is_empty() && flags.text("cluster-ip") != "None", problem)?;
+        let numbers = self.port_numbers(&declared)?;
 
         let mut ports = Vec::new();
         for (position, number) in (1..).zip(&numbers) {
@@ -99,6 +86,27 @@ impl Generator<'_> {
             }
         }
         Ok(ports)
+    }
+
+    /// The numbers in `--port`, or else the distinct ones that the source declares.
+    fn port_numbers(&self, declared: &[(i64, &str)]) -> Result<Vec<i64>> {
+        let flags = self.flags;
+        let mut numbers: Vec<i64> = Vec::new();
+        if flags.has("port") {
+            for text in flags.text("port").split(',') {
+                numbers.push(port(text)?.into());
+            }
+        } else {
+            for (number, _) in declared {
+                if !numbers.contains(number) {
+                    numbers.push(*number);
+                }
+            }
+        }
+
+        let problem = "couldn't find port via --port flag or introspection";
+        Error::when(numbers.is_empty() && flags.text("cluster-ip") != "None", problem)?;
+        Ok(numbers)
     }
 }
 

@@ -49,26 +49,7 @@ pub fn review_spec(
     let kind = kind.to_lowercase();
     let namespace = if flags.is_on("all-namespaces") { "" } else { namespace };
 
-    let (resource, group) = match mapper.by_argument(&kind, &mut Vec::new()) {
-        Ok(api_resource) => {
-            let plural = api_resource.plural.as_str();
-            let group = api_resource.group.as_str();
-            if !api_resource.is_namespaced && !namespace.is_empty() {
-                warn(format!("resource '{plural}' is not namespace scoped{}", in_group(group)));
-            }
-            (plural, group)
-        }
-        Err(_) => {
-            let (plural, group) = kind.split_once('.').unwrap_or((&kind, ""));
-            if !matches!(kind.as_str(), "*" | "users" | "groups") {
-                warn(format!(
-                    "the server doesn't have a resource type '{plural}'{}",
-                    in_group(group)
-                ));
-            }
-            (kind.as_str(), "")
-        }
-    };
+    let (resource, group) = resource_and_group(mapper, &kind, namespace, &mut warn);
 
     if !is_known(RESOURCE_VERBS) {
         warn(unknown_verb);
@@ -79,6 +60,29 @@ pub fn review_spec(
         "subresource": flags.text("subresource"), "name": name,
     });
     Ok(json!({"resourceAttributes": attributes}))
+}
+
+/// Resolves a resource type. An unknown one is sent to the server as it was typed.
+fn resource_and_group<'a>(
+    mapper: &'a Mapper,
+    kind: &'a str,
+    namespace: &str,
+    warn: &mut impl FnMut(String),
+) -> (&'a str, &'a str) {
+    let Ok(api_resource) = mapper.by_argument(kind, &mut Vec::new()) else {
+        if !matches!(kind, "*" | "users" | "groups") {
+            let (plural, group) = kind.split_once('.').unwrap_or((kind, ""));
+            warn(format!("the server doesn't have a resource type '{plural}'{}", in_group(group)));
+        }
+        return (kind, "");
+    };
+
+    let plural = api_resource.plural.as_str();
+    let group = api_resource.group.as_str();
+    if !api_resource.is_namespaced && !namespace.is_empty() {
+        warn(format!("resource '{plural}' is not namespace scoped{}", in_group(group)));
+    }
+    (plural, group)
 }
 
 fn in_group(group: &str) -> String {

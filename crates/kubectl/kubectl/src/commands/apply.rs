@@ -55,12 +55,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
             }
         };
 
-        if object["metadata"]["deletionTimestamp"].is_string() {
-            let name = &info.target.name;
-            console::note(format!(
-                "Warning: Detected changes to resource {name} which is currently being deleted."
-            ));
-        }
+        warn_if_deleting(&object, &info.target.name);
         pruner.mark_applied(&info.target, &object);
         if output.shows_objects() {
             objects.push(object);
@@ -76,6 +71,14 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         _ => output.print(list_of(objects), "")?,
     }
     pruner.prune(&mut output)
+}
+
+fn warn_if_deleting(object: &Value, name: &str) {
+    if object["metadata"]["deletionTimestamp"].is_string() {
+        console::note(format!(
+            "Warning: Detected changes to resource {name} which is currently being deleted."
+        ));
+    }
 }
 
 /// The writer of `apply` and `diff`, whose default field manager depends on `--server-side`.

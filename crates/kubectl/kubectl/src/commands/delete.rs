@@ -37,12 +37,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let (infos, lookup_result) = selection.collect(Fetch::Nothing);
     if flags.is_on("interactive") && !infos.is_empty() {
         lookup_result.clone()?;
-        let count = infos.len();
-        console::line(format!("You are about to delete the following {count} resource(s):"));
-        for Info { target, .. } in &infos {
-            console::line(format!("{}/{}", type_name(target), target.name));
-        }
-        if !console::confirm("Do you want to continue?") {
+        if !confirm_deletion(&infos) {
             console::line("deletion is cancelled");
             return Ok(());
         }
@@ -65,6 +60,15 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         console::line("No resources found");
     }
     if flags.is_on("wait") { deleter.wait() } else { Ok(()) }
+}
+
+fn confirm_deletion(infos: &[Info<'_>]) -> bool {
+    let count = infos.len();
+    console::line(format!("You are about to delete the following {count} resource(s):"));
+    for Info { target, .. } in infos {
+        console::line(format!("{}/{}", type_name(target), target.name));
+    }
+    console::confirm("Do you want to continue?")
 }
 
 fn type_name(target: &Target<'_>) -> String {

@@ -24,16 +24,7 @@ const POLL_PERIOD: Duration = Duration::from_secs(1);
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let flags = cx.flags;
     let command = cx.flags.command.path;
-    let has_names = !flags.args.is_empty();
-    if !has_names && !flags.has("selector") && !flags.is_set("selector") {
-        return Err(flags.usage_error(format!("USAGE: {command} NODE [flags]")));
-    }
-    if has_names && flags.has("selector") {
-        return Err(flags.usage_error("cannot specify both a node name and a --selector option"));
-    }
-
-    let problem = "--pod-selector=<pod_selector> must be a valid label selector";
-    Error::when(LabelSelector::parse(flags.text("pod-selector")).is_err(), problem)?;
+    check_arguments(cx)?;
 
     let writer = Writer::new(cx)?;
     let mut output = Output::new(flags)?;
@@ -52,11 +43,32 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         return Ok(());
     }
 
+    drain_nodes(&writer, &mut output, nodes)
+}
+
+fn check_arguments(cx: &Context<'_>) -> Result<()> {
+    let flags = cx.flags;
+    let command = cx.flags.command.path;
+    let has_names = !flags.args.is_empty();
+    if !has_names && !flags.has("selector") && !flags.is_set("selector") {
+        return Err(flags.usage_error(format!("USAGE: {command} NODE [flags]")));
+    }
+    if has_names && flags.has("selector") {
+        return Err(flags.usage_error("cannot specify both a node name and a --selector option"));
+    }
+
+    let problem = "--pod-selector=<pod_selector> must be a valid label selector";
+    Error::when(LabelSelector::parse(flags.text("pod-selector")).is_err(), problem)?;
+    Ok(())
+}
+
+/// Drains each node, and continues after a failure.
+fn drain_nodes(writer: &Writer<'_>, output: &mut Output<'_>, nodes: Vec<Info<'_>>) -> Result<()> {
     let mut errors = Vec::new();
     let mut pending = String::new();
     for node in nodes {
         let name = &node.target.name;
-        match remove_pods(&writer, name) {
+        match remove_pods(writer, name) {
             Ok(()) => output.print(node.object, "drained")?,
             Err(error) => {
                 console::note(format!(

@@ -99,20 +99,26 @@ pub(super) fn attach_to(cx: &Context<'_>, pod: &Value, container: &str) -> Resul
     terminal::interact(process, mode, keys)?;
 
     if mode == Mode::Terminal && !is_quiet {
-        let command = format!(
-            "'kubectl attach {} -c {container_name} -n {} -i -t'",
-            name(pod),
-            text(pod, "/metadata/namespace")
-        );
-        console::line(
-            match items(pod, "/spec/ephemeralContainers").any(|it| it["name"] == container_name) {
-                true => format!(
-                    "Session ended, the ephemeral container will not be restarted but may be \
-                 reattached using {command} if it is still running"
-                ),
-                false => format!("Session ended, resume using {command} command"),
-            },
-        );
+        console::line(reattach_hint(pod, container_name));
     }
     Ok(())
+}
+
+fn reattach_hint(pod: &Value, container_name: &str) -> String {
+    let command = format!(
+        "'kubectl attach {} -c {container_name} -n {} -i -t'",
+        name(pod),
+        text(pod, "/metadata/namespace")
+    );
+
+    let is_ephemeral =
+        items(pod, "/spec/ephemeralContainers").any(|it| it["name"] == container_name);
+    if is_ephemeral {
+        format!(
+            "Session ended, the ephemeral container will not be restarted but may be reattached \
+             using {command} if it is still running"
+        )
+    } else {
+        format!("Session ended, resume using {command} command")
+    }
 }

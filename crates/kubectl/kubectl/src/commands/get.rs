@@ -38,6 +38,22 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         return writer::send_raw(cx, Method::GET);
     }
 
+    check_arguments(cx, is_watch)?;
+
+    let sort_by = flags.has("sort-by").then(|| SortBy::parse(flags.text("sort-by"))).transpose()?;
+    let get = Get { cx, selection: cx.select(&flags.args, NoName::SelectsAll)?, sort_by };
+    match output_flags(flags).for_get(&read_template)? {
+        output if is_watch => get.apply_ignore_not_found(get.watch(output)),
+        GetOutput::Table { .. } if flags.is_on("decode-secrets") => {
+            Err("--decode-secrets needs an output format such as -o yaml".into())
+        }
+        GetOutput::Table { .. } => get.print_tables(),
+        GetOutput::Objects(printer) => get.print_objects(for_stdout(printer)),
+    }
+}
+
+fn check_arguments(cx: &Context<'_>, is_watch: bool) -> Result<()> {
+    let flags = cx.flags;
     if flags.args.is_empty() && !flags.has_files() && !is_watch && !flags.is_on("all-kinds") {
         console::note(super::missing_type("get"));
         return Err(flags.usage_error(
@@ -68,17 +84,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
             "--subresource cannot be used with --watch or --watch-only",
         ),
     ])?;
-
-    let sort_by = flags.has("sort-by").then(|| SortBy::parse(flags.text("sort-by"))).transpose()?;
-    let get = Get { cx, selection: cx.select(&flags.args, NoName::SelectsAll)?, sort_by };
-    match output_flags(flags).for_get(&read_template)? {
-        output if is_watch => get.apply_ignore_not_found(get.watch(output)),
-        GetOutput::Table { .. } if flags.is_on("decode-secrets") => {
-            Err("--decode-secrets needs an output format such as -o yaml".into())
-        }
-        GetOutput::Table { .. } => get.print_tables(),
-        GetOutput::Objects(printer) => get.print_objects(for_stdout(printer)),
-    }
+    Ok(())
 }
 
 impl<'a> Get<'a> {

@@ -37,6 +37,16 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     };
     check_flags(flags, container)?;
 
+    let logs = select_logs(cx, container)?;
+    if flags.is_on("follow") && logs.len() > 1 {
+        return follow_concurrently(cx, &logs);
+    }
+    logs.iter().try_for_each(|log| print(cx, log, logs.len()))
+}
+
+/// The log request for each selected container of each selected Pod.
+fn select_logs<'a>(cx: &'a Context<'a>, container: &str) -> Result<Vec<Log>> {
+    let flags = cx.flags;
     let mut logs = Vec::new();
     for mut pod in find_pods(cx)? {
         if container.is_empty() && !flags.is_on("all-containers") {
@@ -59,13 +69,12 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
             logs.push(Log { request, prefix });
         }
     }
+    Ok(logs)
+}
 
-    if !flags.is_on("follow") || logs.len() < 2 {
-        return logs.iter().try_for_each(|log| print(cx, log, logs.len()));
-    }
-
+fn follow_concurrently(cx: &Context<'_>, logs: &[Log]) -> Result<()> {
     let count = logs.len();
-    let limit = flags.integer("max-log-requests");
+    let limit = cx.flags.integer("max-log-requests");
     let problem = format!(
         "you are attempting to follow {count} log streams, but maximum allowed concurrency is \
          {limit}, use --max-log-requests to increase the limit"
@@ -73,7 +82,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     Error::when(i64::try_from(count).is_ok_and(|count| count > limit), &problem)?;
 
     // Exit at the first error, because the other streams may never end.
-    parallel(&logs, count, |log| {
+    parallel(logs, count, |log| {
         if let Err(error) = print(cx, log, count) {
             console::note(error.to_string());
             console::exit(error.exit_code().into());

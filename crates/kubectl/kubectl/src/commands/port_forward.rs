@@ -43,21 +43,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     )?;
 
     let addresses = addresses(flags.list("address"))?;
-    let api = cx.api()?;
-    let request = pods::request(cx, &pod, "portforward")?;
-    let websocket = match is_disabled("KUBECTL_PORT_FORWARD_WEBSOCKETS") {
-        true => None,
-        false => {
-            Link::websocket(api, request.clone(), &format!("SPDY/3.1+{PROTOCOL}"), Duration::MAX)?
-        }
-    };
-
-    let link = match websocket {
-        Some(link) => Ok(link),
-        None => Link::spdy(api, request, PROTOCOL),
-    };
-    let (session, reader) =
-        Session::start(link.map_err(|error| error.context("error upgrading connection"))?);
+    let (session, reader) = Session::start(open_link(cx, &pod)?);
 
     api::spawn(async {
         if tokio::signal::ctrl_c().await.is_ok() {
@@ -80,6 +66,20 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
 
     _ = reader.join();
     Err("lost connection to pod".into())
+}
+
+/// Connects by WebSocket, or by SPDY if that is disabled or not accepted.
+fn open_link(cx: &Context<'_>, pod: &Value) -> Result<Link> {
+    let api = cx.api()?;
+    let request = pods::request(cx, pod, "portforward")?;
+
+    if !is_disabled("KUBECTL_PORT_FORWARD_WEBSOCKETS") {
+        let protocol = format!("SPDY/3.1+{PROTOCOL}");
+        if let Some(link) = Link::websocket(api, request.clone(), &protocol, Duration::MAX)? {
+            return Ok(link);
+        }
+    }
+    Link::spdy(api, request, PROTOCOL).map_err(|error| error.context("error upgrading connection"))
 }
 
 fn addresses(specs: &[String]) -> Result<Vec<IpAddr>> {

@@ -52,33 +52,43 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
     let period = flags.duration("keepalive");
     let keepalive = period.is_positive().then(|| period.unsigned_abs());
 
-    RUNTIME.block_on(async {
-        if !socket.is_empty() {
-            let listener = bind_privately(socket)?;
-            console::line(format!("Starting to serve on {socket}"));
-            loop {
-                let (connection, _) = listener.accept().await.map_err(failed("accept", socket))?;
-                proxy.clone().serve(connection);
-            }
-        }
+    if socket.is_empty() {
+        RUNTIME.block_on(serve_tcp(proxy, flags.text("address"), port, keepalive))
+    } else {
+        RUNTIME.block_on(serve_unix(proxy, socket))
+    }
+}
 
-        let address = flags.text("address");
-        let failed = |error: std::io::Error| {
-            format!("listen tcp {address}:{port}: bind: {}", files::cause(&error))
-        };
-        let listener = TcpListener::bind((address, port)).await.map_err(failed)?;
-        console::line(format!("Starting to serve on {}", listener.local_addr().map_err(failed)?));
+async fn serve_unix(proxy: Arc<Proxy>, socket: &str) -> Result<()> {
+    let listener = bind_privately(socket)?;
+    console::line(format!("Starting to serve on {socket}"));
+    loop {
+        let (connection, _) = listener.accept().await.map_err(failed("accept", socket))?;
+        proxy.clone().serve(connection);
+    }
+}
 
-        loop {
-            let (connection, _) = listener.accept().await.map_err(failed)?;
-            _ = connection.set_nodelay(true);
-            if let Some(period) = keepalive {
-                _ = rustix::net::sockopt::set_socket_keepalive(&connection, true);
-                _ = rustix::net::sockopt::set_tcp_keepidle(&connection, period);
-            }
-            proxy.clone().serve(connection);
+async fn serve_tcp(
+    proxy: Arc<Proxy>,
+    address: &str,
+    port: u16,
+    keepalive: Option<Duration>,
+) -> Result<()> {
+    let failed = |error: std::io::Error| {
+        format!("listen tcp {address}:{port}: bind: {}", files::cause(&error))
+    };
+    let listener = TcpListener::bind((address, port)).await.map_err(failed)?;
+    console::line(format!("Starting to serve on {}", listener.local_addr().map_err(failed)?));
+
+    loop {
+        let (connection, _) = listener.accept().await.map_err(failed)?;
+        _ = connection.set_nodelay(true);
+        if let Some(period) = keepalive {
+            _ = rustix::net::sockopt::set_socket_keepalive(&connection, true);
+            _ = rustix::net::sockopt::set_tcp_keepidle(&connection, period);
         }
-    })
+        proxy.clone().serve(connection);
+    }
 }
 
 /// Restricts the socket to its owner, because every client gets the owner's permissions.

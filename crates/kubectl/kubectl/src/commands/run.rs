@@ -86,8 +86,12 @@ fn follow(cx: &Context<'_>, pod: &Value) -> Result<()> {
         _ => return Ok(()),
     };
 
+    exit_result(&pod, &format!("pod {}/{}", target.namespace, target.name))
+}
+
+/// Turns the exit code of a finished Pod's first container into the command's own.
+fn exit_result(pod: &Value, subject: &str) -> Result<()> {
     let terminated = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
-    let subject = format!("pod {}/{}", target.namespace, target.name);
     match terminated["exitCode"].as_u64().and_then(|code| u8::try_from(code).ok()) {
         _ if pod["status"]["phase"] == "Succeeded" => Ok(()),
         Some(code @ 1..) => {
@@ -159,10 +163,18 @@ fn debug_one<'a>(cx: &'a Context<'a>, info: &Info<'_>) -> Result<()> {
         return Ok(());
     }
 
+    attach_when_started(cx, &pod, &container)
+}
+
+/// Waits for a container to start, and attaches to it. Prints its log if it has already exited.
+fn attach_when_started(cx: &Context<'_>, pod: &Value, container: &str) -> Result<()> {
+    let flags = cx.flags;
     let state = |pod: &Value| {
-        container_status(pod, &container).map_or(Value::Null, |it| it["state"].clone())
+        container_status(pod, container).map_or(Value::Null, |it| it["state"].clone())
     };
-    let started = watch::until_state(cx.api()?, &pods::target(cx, &pod)?, None, &mut |pod| {
+
+    let target = pods::target(cx, pod)?;
+    let pod = watch::until_state(cx.api()?, &target, None, &mut |pod| {
         let state = state(pod);
         if !flags.is_on("quiet")
             && let Some(message) = state["waiting"]["message"].as_str()
@@ -170,12 +182,11 @@ fn debug_one<'a>(cx: &'a Context<'a>, info: &Info<'_>) -> Result<()> {
             console::note(format!("Warning: container {container}: {message}"));
         }
         Ok(state["running"].is_object() || state["terminated"].is_object())
-    });
-    let pod = started?;
+    })?;
 
     if state(&pod)["terminated"].is_object() {
-        print_log(cx, &pod, &container)
+        print_log(cx, &pod, container)
     } else {
-        attach_or_print_log(cx, &pod, &container)
+        attach_or_print_log(cx, &pod, container)
     }
 }

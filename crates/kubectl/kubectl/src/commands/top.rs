@@ -12,23 +12,7 @@ use crate::context::Context;
 pub(super) fn run(cx: &Context<'_>) -> Result<()> {
     let flags = cx.flags;
     let is_node = cx.flags.command.name() == "node";
-    if flags.args.len() > 1 {
-        return Err(flags.usage_error(format!("{} [NAME | -l label]", flags.command.name())));
-    }
-    let has_selector = flags.has("selector") || flags.has("field-selector");
-    Error::first(&[
-        (
-            !matches!(flags.text("sort-by"), "" | "cpu" | "memory"),
-            "--sort-by accepts only cpu or memory",
-        ),
-        (
-            has_selector && !flags.args.is_empty(),
-            &format!(
-                "only one of NAME or {}selector can be provided",
-                if is_node { "--" } else { "" }
-            ),
-        ),
-    ])?;
+    check_arguments(cx, is_node)?;
 
     let resource = cx.resolve(|mapper, _| {
         mapper.by_kind("metrics.k8s.io/v1beta1", if is_node { "NodeMetrics" } else { "PodMetrics" })
@@ -50,6 +34,29 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
     } else {
         console::print(&top::pods(flags, &mut metrics));
     }
+    Ok(())
+}
+
+fn check_arguments(cx: &Context<'_>, is_node: bool) -> Result<()> {
+    let flags = cx.flags;
+    if flags.args.len() > 1 {
+        return Err(flags.usage_error(format!("{} [NAME | -l label]", flags.command.name())));
+    }
+
+    let has_selector = flags.has("selector") || flags.has("field-selector");
+    Error::first(&[
+        (
+            !matches!(flags.text("sort-by"), "" | "cpu" | "memory"),
+            "--sort-by accepts only cpu or memory",
+        ),
+        (
+            has_selector && !flags.args.is_empty(),
+            &format!(
+                "only one of NAME or {}selector can be provided",
+                if is_node { "--" } else { "" }
+            ),
+        ),
+    ])?;
     Ok(())
 }
 

@@ -341,7 +341,20 @@ fn visit_matches(
         return items.try_for_each(|item| visit_matches(item, rest, create, visit));
     }
 
+    visit_field(node, step, rest, create, visit)
+}
+
+/// Continues [`visit_matches`] in the field `step` of a map.
+fn visit_field(
+    node: &mut Node,
+    step: &str,
+    rest: &[String],
+    create: Option<Kind>,
+    visit: &mut Visit<'_>,
+) -> Result<()> {
+    let kind = create.map(|leaf| container_kind(rest, leaf));
     node.expect_kind(Kind::Map)?;
+
     // As upstream, what is written below a null, or into a string behind `*`, is discarded.
     let mut discarded = Node::empty(Kind::Map);
     let map = if node.is_null() { &mut discarded } else { node };

@@ -338,23 +338,26 @@ impl Ingress {
             }
         }
 
-        if let Some(url) = rules.settings.app_root.clone() {
-            let rule =
-                rules.redirect(Redirect { url: Some(url), code: 302, ..Redirect::default() });
-            let root =
-                Entry::new(PathMatch::exact("/"), Conditions::default(), (origin, (0, 0)), rule);
-            let root = Arc::new(root);
-            hosts.values_mut().for_each(|entries| entries.push(root.clone()));
-        }
-
-        if rules.settings.from_to_www_redirect == Some(true) {
-            for (alias, rule) in www_redirects(&hosts, rules) {
-                hosts
-                    .entry(alias)
-                    .or_insert_with(|| Vec::from([Arc::new(fallback_entry(origin, rule))]));
-            }
-        }
+        add_redirects(&mut hosts, origin, rules);
         hosts
+    }
+}
+
+/// Adds the redirects of the `app-root` and `from-to-www-redirect` annotations.
+fn add_redirects(hosts: &mut Hosts, origin: &Arc<Origin>, rules: &Rules<'_>) {
+    if let Some(url) = rules.settings.app_root.clone() {
+        let rule = rules.redirect(Redirect { url: Some(url), code: 302, ..Redirect::default() });
+        let root = Entry::new(PathMatch::exact("/"), Conditions::default(), (origin, (0, 0)), rule);
+        let root = Arc::new(root);
+        hosts.values_mut().for_each(|entries| entries.push(root.clone()));
+    }
+
+    if rules.settings.from_to_www_redirect == Some(true) {
+        for (alias, rule) in www_redirects(hosts, rules) {
+            hosts
+                .entry(alias)
+                .or_insert_with(|| Vec::from([Arc::new(fallback_entry(origin, rule))]));
+        }
     }
 }
 

@@ -80,14 +80,7 @@ impl<'a> Rules<'a> {
         }
 
         let is_nginx = ingress.class() == "nginx";
-        let default_timeout = is_nginx.then_some(NGINX_TIMEOUT);
-        let transport = Transport {
-            tls,
-            connect_timeout: settings.proxy_connect_timeout,
-            send_timeout: settings.proxy_send_timeout.or(default_timeout),
-            read_timeout: settings.proxy_read_timeout.or(default_timeout),
-            max_body: settings.proxy_body_size.filter(|size| *size > 0),
-        };
+        let transport = Transport { tls, ..transport_limits(settings, is_nginx) };
 
         let is_refused = review.is_refused() || !errors.is_empty();
         // The causes of a refusal do not count towards the limit of warnings.
@@ -204,6 +197,18 @@ impl<'a> Rules<'a> {
             timeout,
             attributes: attributes.into_iter().flatten().collect::<Vec<_>>().join("; ").into(),
         })
+    }
+}
+
+/// The timeouts and the body limit. The class `nginx` has ingress-nginx's default timeouts.
+fn transport_limits(settings: &Settings, is_nginx: bool) -> Transport {
+    let default_timeout = is_nginx.then_some(NGINX_TIMEOUT);
+    Transport {
+        tls: None,
+        connect_timeout: settings.proxy_connect_timeout,
+        send_timeout: settings.proxy_send_timeout.or(default_timeout),
+        read_timeout: settings.proxy_read_timeout.or(default_timeout),
+        max_body: settings.proxy_body_size.filter(|size| *size > 0),
     }
 }
 

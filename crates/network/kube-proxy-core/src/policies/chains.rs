@@ -65,6 +65,13 @@ pub(super) fn frame() -> Vec<Chain> {
         filter_rules.extend(network_policy_rules);
     }
 
+    chains.extend(entry_chains(filter_rules));
+    chains
+}
+
+/// The chains through which packets reach the `filter_rules`.
+fn entry_chains(filter_rules: Vec<Vec<Statement>>) -> Vec<Chain> {
+    let mut chains = Vec::new();
     for (name, hook) in [("forward", Hook::Forward), ("input", Hook::Input)] {
         let base = Some((Purpose::Filter, hook, PRIORITY));
         chains.push(Chain { name: name.into(), base, rules: filter_rules.clone() });
