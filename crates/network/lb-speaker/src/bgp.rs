@@ -227,7 +227,23 @@ impl Router {
             warn!(%error, "failed to enable forwarding; external traffic may not reach Pods");
         }
 
-        let mut session = Session::new(self.speaker(local), began.elapsed());
+        self.run_session(
+            stream,
+            Session::new(self.speaker(local), began.elapsed()),
+            began,
+            directives,
+        )
+        .await
+    }
+
+    /// Drives a session over its connection. The session's times are relative to `began`.
+    async fn run_session(
+        &self,
+        mut stream: TcpStream,
+        mut session: Session,
+        began: Instant,
+        directives: &mut watch::Receiver<Directive>,
+    ) -> io::Result<()> {
         directives.mark_changed();
         let mut buffer = [0; 4096];
         let mut is_established = false;

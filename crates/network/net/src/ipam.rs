@@ -81,20 +81,7 @@ impl Pool {
     pub fn open(dir: &Path, subnets: &[Cidr]) -> Result<Self, PoolError> {
         let io = |error| PoolError::Io(dir.to_owned(), error);
         fs::create_dir_all(dir).map_err(io)?;
-        let mut used = BTreeMap::new();
-        for entry in fs::read_dir(dir).map_err(io)? {
-            let entry = entry.map_err(io)?;
-            let Ok(address) = entry.file_name().to_string_lossy().parse() else { continue };
-            let owner =
-                fs::read(entry.path()).map_err(|error| PoolError::Io(entry.path(), error))?;
-
-            if owner.iter().all(|byte| *byte == 0) {
-                // A crash came before the owner was written, so no Pod has this address.
-                fs::remove_file(entry.path()).map_err(io)?;
-            } else {
-                used.insert(address, String::from_utf8_lossy(&owner).into_owned());
-            }
-        }
+        let used = read_allocations(dir)?;
 
         // Earlier releases stored no position; the highest address in use is the best guess.
         let positions = read_positions(dir).map_err(io)?;
@@ -191,6 +178,25 @@ impl Pool {
     pub fn owners(&self) -> impl Iterator<Item = &str> {
         self.used.values().map(String::as_str)
     }
+}
+
+/// The owner of each allocated address. Removes the allocations that a crash left incomplete.
+fn read_allocations(dir: &Path) -> Result<BTreeMap<IpAddr, String>, PoolError> {
+    let io = |error| PoolError::Io(dir.to_owned(), error);
+    let mut used = BTreeMap::new();
+    for entry in fs::read_dir(dir).map_err(io)? {
+        let entry = entry.map_err(io)?;
+        let Ok(address) = entry.file_name().to_string_lossy().parse() else { continue };
+        let owner = fs::read(entry.path()).map_err(|error| PoolError::Io(entry.path(), error))?;
+
+        if owner.iter().all(|byte| *byte == 0) {
+            // A crash came before the owner was written, so no Pod has this address.
+            fs::remove_file(entry.path()).map_err(io)?;
+        } else {
+            used.insert(address, String::from_utf8_lossy(&owner).into_owned());
+        }
+    }
+    Ok(used)
 }
 
 #[cfg(test)]

@@ -265,7 +265,9 @@ impl Route {
     fn parse(bytes: &[u8]) -> Option<Self> {
         // The header is a `struct rtmsg`.
         let (header, rest) = bytes.split_first_chunk::<12>()?;
-        let family = Family::ALL.into_iter().find(|it| family_number(*it) == header[0])?;
+        let [family_code, prefix, _source_prefix, _tos, table, protocol, scope, kind, flags @ ..] =
+            *header;
+        let family = Family::ALL.into_iter().find(|it| family_number(*it) == family_code)?;
         let get = |kind| attribute(rest, kind);
 
         let is_ip_tunnel = [rta::ENCAP_IP, rta::ENCAP_IP6]
@@ -275,14 +277,14 @@ impl Route {
 
         Some(Self {
             destination: get(rta::DESTINATION).and_then(read_ip).unwrap_or(ip::address(family, 0)),
-            prefix: header[1],
-            table: get(rta::TABLE).map_or(header[4].into(), read_u32),
-            protocol: header[5],
-            scope: header[6],
-            kind: header[7],
+            prefix,
+            table: get(rta::TABLE).map_or(table.into(), read_u32),
+            protocol,
+            scope,
+            kind,
             link: get(rta::LINK).map(read_u32),
             gateway: get(rta::GATEWAY).and_then(read_ip),
-            is_onlink: read_u32(&header[8..]) & RTNH_F_ONLINK != 0,
+            is_onlink: read_u32(&flags) & RTNH_F_ONLINK != 0,
             source: get(rta::SOURCE).and_then(read_ip),
             priority: get(rta::PRIORITY).map(read_u32),
             tunnel: encap.and_then(|it| read_ip(attribute(it, rta::TUNNEL_DESTINATION)?)),

@@ -226,6 +226,20 @@ async fn run(
 /// Checks all claims before calling the first driver. Reads the Pod again, since its status may
 /// name newly generated claims.
 async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, PluginError> {
+    let records = checked_claims(node, pod).await?;
+
+    let pod_dir = node.paths(pod).pod;
+    let mut prepared = PodDevices::default();
+    for (entry, record) in records {
+        let devices = node.dra.claims.prepare(Path::new(&pod_dir), &record).await?;
+        prepared.claims.insert(entry.clone(), record.name);
+        prepared.devices.insert(entry, devices);
+    }
+    Ok(prepared)
+}
+
+/// Each entry of the Pod's claims, with its ResourceClaim. Fails if the Pod may not use one.
+async fn checked_claims(node: &Node, pod: &Pod) -> Result<Vec<(String, ClaimRecord)>, PluginError> {
     let key = crate::key(pod);
     let object = node.client.get(PODS, &key).await.map_err(PluginError::api)?;
     if object["metadata"]["uid"].as_str() != pod.metadata.uid.as_deref() {
@@ -259,15 +273,7 @@ async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, PluginError> {
         };
         records.push((entry.to_owned(), record));
     }
-
-    let pod_dir = node.paths(pod).pod;
-    let mut prepared = PodDevices::default();
-    for (entry, record) in records {
-        let devices = node.dra.claims.prepare(Path::new(&pod_dir), &record).await?;
-        prepared.claims.insert(entry.clone(), record.name);
-        prepared.devices.insert(entry, devices);
-    }
-    Ok(prepared)
+    Ok(records)
 }
 
 /// Deletes the ResourceSlices of drivers that left this node, so that no Pod is scheduled for their

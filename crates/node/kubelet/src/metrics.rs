@@ -177,17 +177,7 @@ impl PodTimer {
         self.pulling_since = is_pulling.then_some(began);
 
         if self.is_starting {
-            let pulling = self.pulling.try_into().unwrap_or_default();
-            if let Some(StartLatency { total, sli }) = StartLatency::of(pod, status, pulling, now())
-            {
-                self.is_starting = false;
-                let record =
-                    |metric, time: SignedDuration| observe(metric, &[], time.as_secs_f64());
-                record(kubelet::kubelet_pod_start_total_duration_seconds, total);
-                if let Some(sli) = sli {
-                    record(kubelet::kubelet_pod_start_sli_duration_seconds, sli);
-                }
-            }
+            self.record_start_latency(pod, status);
         }
 
         if status["phase"] == "Running"
@@ -195,6 +185,22 @@ impl PodTimer {
         {
             let seconds = since.elapsed().as_secs_f64();
             observe(kubelet::kubelet_pod_start_duration_seconds, &[], seconds);
+        }
+    }
+
+    /// Records the start latency once the status shows that the Pod has started.
+    fn record_start_latency(&mut self, pod: &Pod, status: &Value) {
+        let pulling = self.pulling.try_into().unwrap_or_default();
+        let Some(StartLatency { total, sli }) = StartLatency::of(pod, status, pulling, now())
+        else {
+            return;
+        };
+        self.is_starting = false;
+
+        let record = |metric, time: SignedDuration| observe(metric, &[], time.as_secs_f64());
+        record(kubelet::kubelet_pod_start_total_duration_seconds, total);
+        if let Some(sli) = sli {
+            record(kubelet::kubelet_pod_start_sli_duration_seconds, sli);
         }
     }
 }

@@ -265,15 +265,7 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
         Err(_) => warn!("timed out listing images"),
     }
 
-    let old = live.pointer("/status/conditions").and_then(Value::as_array);
-    for condition in status["conditions"].as_array_mut().into_iter().flatten() {
-        let same =
-            |old: &&Value| old["type"] == condition["type"] && old["status"] == condition["status"];
-        match old.into_iter().flatten().find(same) {
-            Some(old) => condition["lastTransitionTime"] = old["lastTransitionTime"].clone(),
-            None => transition_event(node, condition),
-        }
-    }
+    track_transitions(node, &live, &mut status);
 
     let config = &node.config;
     let mut annotations = local_volumes::annotations(config);
@@ -286,6 +278,19 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
 
     let patch = json!({"metadata": {"annotations": annotations}, "status": status});
     node.client.patch(NODES, &own_key(node), "status", PatchType::Strategic, &patch).await
+}
+
+/// Keeps the transition time of each unchanged condition, and reports the others' transitions.
+fn track_transitions(node: &Arc<Node>, live: &Value, status: &mut Value) {
+    let old = live.pointer("/status/conditions").and_then(Value::as_array);
+    for condition in status["conditions"].as_array_mut().into_iter().flatten() {
+        let same =
+            |old: &&Value| old["type"] == condition["type"] && old["status"] == condition["status"];
+        match old.into_iter().flatten().find(same) {
+            Some(old) => condition["lastTransitionTime"] = old["lastTransitionTime"].clone(),
+            None => transition_event(node, condition),
+        }
+    }
 }
 
 /// Records an Event for a change of a pressure condition.

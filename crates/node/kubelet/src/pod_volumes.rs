@@ -358,9 +358,24 @@ impl PodVolumes {
 
     /// Collects the objects that the Pod references; missing ones are left out.
     async fn gather(&mut self, node: &Arc<Node>, pod: &Pod) {
-        let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         let needs = needs(pod);
-        // Tokens and claims are requested below. Everything else is watched.
+        self.watch_objects(node, pod, &needs).await;
+
+        self.has_changes = false;
+        self.shown = shown(pod);
+        self.needs.clone_from(&needs);
+
+        let mut sources = Sources::default();
+        for (need, cached) in &mut self.followed {
+            add_source(&mut sources, need, cached.borrow_and_update().clone());
+        }
+
+        self.request_tokens_and_claims(node, pod, needs, &mut sources).await;
+        self.sources = sources;
+    }
+
+    /// Watches all needed objects but tokens and claims, and waits briefly for their first state.
+    async fn watch_objects(&mut self, node: &Arc<Node>, pod: &Pod, needs: &BTreeSet<Need>) {
         for need in needs.iter().filter(|need| !matches!(need, Need::Token(..) | Need::Volume(_))) {
             if disabled_gate(node, need).is_none() && !self.followed.contains_key(need) {
                 self.followed
@@ -374,17 +389,19 @@ impl PodVolumes {
             }
         };
         tokio::time::timeout(SYNC_TIMEOUT, synced).await.ok();
+    }
 
-        self.has_changes = false;
-        self.shown = shown(pod);
-        self.needs.clone_from(&needs);
-
-        let mut sources = Sources::default();
-        for (need, cached) in &mut self.followed {
-            add_source(&mut sources, need, cached.borrow_and_update().clone());
-        }
-
+    /// Also marks every need as unknown whose feature gate is disabled.
+    async fn request_tokens_and_claims(
+        &mut self,
+        node: &Arc<Node>,
+        pod: &Pod,
+        needs: BTreeSet<Need>,
+        sources: &mut Sources,
+    ) {
+        let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         self.token_retry = None;
+
         for need in needs {
             if let Some(gate) = disabled_gate(node, &need) {
                 let message = format!("the feature gate {gate:?} is disabled on this node");
@@ -405,7 +422,6 @@ impl PodVolumes {
                 }
             }
         }
-        self.sources = sources;
     }
 
     /// A claim's bound volume, cached for the Pod's lifetime.

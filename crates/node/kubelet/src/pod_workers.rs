@@ -331,35 +331,39 @@ impl PodWorkers {
                         None => self.handle_pod(pod, &bytes).await,
                     }
                 }
-                Err(error) => {
-                    let tree: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-                    let uid = tree["metadata"]["uid"].as_str();
-                    warn!(uid, %error, "failed to decode a Pod; leaving it as it is");
-                    self.undecodable.extend(uid.map(str::to_owned));
-                }
+                Err(error) => self.mark_undecodable(&bytes, &error),
             },
-            Change::Deleted(bytes, _) => {
-                let Ok(pod) = Pod::decode(&bytes) else { return self.abandon_undecodable(&bytes) };
-                if let Some(listed) = &mut self.listed {
-                    listed.retain(|(other, _)| other.metadata.uid != pod.metadata.uid);
-                }
-
-                if let Some(uid) = mirrored_uid(&pod) {
-                    if let Some(mirror) = self.node.mirrors().get_mut(uid) {
-                        mirror.is_going |= Some(&mirror.uid) == pod.metadata.uid.as_ref();
-                    }
-                    self.node.mirrors_changed.notify_one();
-                } else if let Some(uid) = &pod.metadata.uid {
-                    self.abandon(&key(&pod), uid, Removal::of(&pod));
-                    self.resize().await;
-                }
-            }
+            Change::Deleted(bytes, _) => self.handle_deleted(&bytes).await,
             Change::Restarted(_) => {
                 self.listed = Some(Vec::new());
                 self.undecodable.clear();
                 self.orphan_check_at = None;
             }
             Change::Synced(_) => self.handle_list().await,
+        }
+    }
+
+    fn mark_undecodable(&mut self, bytes: &[u8], error: &dyn std::fmt::Display) {
+        let tree: Value = serde_json::from_slice(bytes).unwrap_or_default();
+        let uid = tree["metadata"]["uid"].as_str();
+        warn!(uid, %error, "failed to decode a Pod; leaving it as it is");
+        self.undecodable.extend(uid.map(str::to_owned));
+    }
+
+    async fn handle_deleted(&mut self, bytes: &[u8]) {
+        let Ok(pod) = Pod::decode(bytes) else { return self.abandon_undecodable(bytes) };
+        if let Some(listed) = &mut self.listed {
+            listed.retain(|(other, _)| other.metadata.uid != pod.metadata.uid);
+        }
+
+        if let Some(uid) = mirrored_uid(&pod) {
+            if let Some(mirror) = self.node.mirrors().get_mut(uid) {
+                mirror.is_going |= Some(&mirror.uid) == pod.metadata.uid.as_ref();
+            }
+            self.node.mirrors_changed.notify_one();
+        } else if let Some(uid) = &pod.metadata.uid {
+            self.abandon(&key(&pod), uid, Removal::of(&pod));
+            self.resize().await;
         }
     }
 

@@ -264,26 +264,12 @@ impl Server {
             "metrics/resource" => typed(TEXT, self.stats(Detail::Usage, stats::resource).await),
             "metrics/cadvisor" => typed(TEXT, self.stats(Detail::Processes, stats::cadvisor).await),
             "metrics/probes" => typed(TEXT, answer(200, self.node.usage.probes().page())),
-            "pods" => {
-                let pods = local_pods(&self.pods).await.unwrap_or_default();
-                let pods: Vec<Value> = pods.iter().map(LocalPod::listed).collect();
-                let list =
-                    json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": pods});
-                typed(JSON, answer(200, list.to_string()))
-            }
+            "pods" => self.pods_page().await,
             "runningpods" => match running_pods(&self.node).await {
                 Ok(list) => typed(JSON, answer(200, list.to_string())),
                 Err(error) => answer(500, format!("failed to list the running Pods: {error}")),
             },
-            "configz" => {
-                let mut configz = json!({"kubeletconfig": self.node.config.configuration});
-                // The runtime chooses the driver, whatever the flag says.
-                let is_systemd =
-                    self.node.cgroups.path(&self.node.cgroup_root()).ends_with(".slice");
-                configz["kubeletconfig"]["cgroupDriver"] =
-                    if is_systemd { "systemd" } else { "cgroupfs" }.into();
-                typed(JSON, answer(200, configz.to_string()))
-            }
+            "configz" => self.configz_page(),
             "logs" => system_logs::read(&self.node.config.system_logs_dir, "").await,
             other => match other.strip_prefix("logs/") {
                 Some(file) => {
@@ -293,6 +279,22 @@ impl Server {
                 None => session(&self.node, path, request).await,
             },
         }
+    }
+
+    async fn pods_page(&self) -> Answer {
+        let pods = local_pods(&self.pods).await.unwrap_or_default();
+        let pods: Vec<Value> = pods.iter().map(LocalPod::listed).collect();
+        let list = json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": pods});
+        typed(JSON, answer(200, list.to_string()))
+    }
+
+    fn configz_page(&self) -> Answer {
+        let mut configz = json!({"kubeletconfig": self.node.config.configuration});
+        // The runtime chooses the driver, whatever the flag says.
+        let is_systemd = self.node.cgroups.path(&self.node.cgroup_root()).ends_with(".slice");
+        configz["kubeletconfig"]["cgroupDriver"] =
+            if is_systemd { "systemd" } else { "cgroupfs" }.into();
+        typed(JSON, answer(200, configz.to_string()))
     }
 
     async fn stats(&self, detail: Detail, page: impl Fn(&NodeStats) -> String) -> Answer {

@@ -129,25 +129,12 @@ pub(crate) async fn sample(
 ) -> Result<NodeStats, CriError> {
     let mut targets = targets(node, pods).await?;
     if detail == Detail::Processes {
-        for target in &mut targets {
-            for container in &target.containers {
-                // The container may have been removed since it was listed.
-                if let Ok(status) = node.runtime.container_status(&container.id).await {
-                    target.resources.insert(status.id, status.resources);
-                }
-            }
-        }
+        add_container_resources(node, &mut targets).await;
     }
-
-    let mut writable_layers = BTreeMap::new();
-    if detail == Detail::Disks {
-        for stats in node.runtime.list_container_stats(&ContainerFilter::default()).await? {
-            let layer = stats.writable_layer;
-            let bytes = layer.used_bytes.unwrap_or(0);
-            let inodes = layer.inodes_used.unwrap_or(0);
-            writable_layers.insert(stats.attributes.id, FsUsage { bytes, inodes });
-        }
-    }
+    let writable_layers = match detail {
+        Detail::Disks => writable_layer_usage(node).await?,
+        _ => BTreeMap::new(),
+    };
 
     let volumes = join_all(targets.iter().map(|target| volumes(node, target, detail))).await;
     let shared_node = node.clone();
@@ -174,6 +161,29 @@ pub(crate) async fn sample(
         Ok(stats)
     })
     .await
+}
+
+async fn add_container_resources(node: &Node, targets: &mut [Target]) {
+    for target in targets {
+        for container in &target.containers {
+            // The container may have been removed since it was listed.
+            if let Ok(status) = node.runtime.container_status(&container.id).await {
+                target.resources.insert(status.id, status.resources);
+            }
+        }
+    }
+}
+
+/// The usage of each container's writable layer, by container ID.
+async fn writable_layer_usage(node: &Node) -> Result<BTreeMap<String, FsUsage>, CriError> {
+    let mut writable_layers = BTreeMap::new();
+    for stats in node.runtime.list_container_stats(&ContainerFilter::default()).await? {
+        let layer = stats.writable_layer;
+        let bytes = layer.used_bytes.unwrap_or(0);
+        let inodes = layer.inodes_used.unwrap_or(0);
+        writable_layers.insert(stats.attributes.id, FsUsage { bytes, inodes });
+    }
+    Ok(writable_layers)
 }
 
 /// The running Pods with their containers.

@@ -107,12 +107,7 @@ impl Saver<'_, '_> {
         let Some(handle) = self.open(path)? else { return Ok(()) };
         let metadata = handle.metadata()?;
 
-        let mut header = Header::new_gnu();
-        header.set_mode(metadata.mode() & 0o7777);
-        header.set_uid(metadata.uid().into());
-        header.set_gid(metadata.gid().into());
-        header.set_mtime(metadata.mtime().try_into().unwrap_or(0));
-        header.set_size(0);
+        let mut header = header_without_content(&metadata);
 
         let name = below(&Path::new(VOLUMES).join(&self.volume.name), path);
         let reopened = format!("/proc/self/fd/{}", handle.as_raw_fd());
@@ -139,18 +134,29 @@ impl Saver<'_, '_> {
                 self.links.insert(inode, name.clone());
             }
 
-            let file = File::open(reopened)?;
-            // The size is already in the header, even if the file shrinks.
-            header.set_size(metadata.len());
-            let content = (&file).chain(io::repeat(0)).take(metadata.len());
-            self.writer.add_to_volume(header, &name, content)?;
-
-            let version = |it: &Metadata| (it.len(), it.mtime(), it.mtime_nsec());
-            if version(&file.metadata()?) != version(&metadata) {
-                self.warnings.changed.push(below(&self.volume.path, path));
-            }
-            Ok(())
+            self.add_file_content(header, &name, path, &File::open(reopened)?, &metadata)
         }
+    }
+
+    /// Archives the file at `path` as `name`, and warns if it changes meanwhile.
+    fn add_file_content(
+        &mut self,
+        mut header: Header,
+        name: &Path,
+        path: &Path,
+        file: &File,
+        metadata: &Metadata,
+    ) -> io::Result<()> {
+        // The size is already in the header, even if the file shrinks.
+        header.set_size(metadata.len());
+        let content = file.chain(io::repeat(0)).take(metadata.len());
+        self.writer.add_to_volume(header, name, content)?;
+
+        let version = |it: &Metadata| (it.len(), it.mtime(), it.mtime_nsec());
+        if version(&file.metadata()?) != version(metadata) {
+            self.warnings.changed.push(below(&self.volume.path, path));
+        }
+        Ok(())
     }
 
     /// Opens a path with `O_PATH`; `None` if it is skipped.
@@ -175,6 +181,16 @@ impl Saver<'_, '_> {
     fn skip(&mut self, path: &Path, why: &'static str) {
         self.warnings.skipped.push((below(&self.volume.path, path), why));
     }
+}
+
+fn header_without_content(metadata: &Metadata) -> Header {
+    let mut header = Header::new_gnu();
+    header.set_mode(metadata.mode() & 0o7777);
+    header.set_uid(metadata.uid().into());
+    header.set_gid(metadata.gid().into());
+    header.set_mtime(metadata.mtime().try_into().unwrap_or(0));
+    header.set_size(0);
+    header
 }
 
 /// Where a volume belongs below a root.

@@ -375,6 +375,11 @@ impl ControlPlane {
         });
 
         // Installs the gateway's objects now, and again after each restore.
+        self.spawn_gateway_installer(classes);
+        Ok(())
+    }
+
+    fn spawn_gateway_installer(&self, classes: Vec<String>) {
         let server = Arc::downgrade(&self.server);
         let mut restored = self.restored.clone();
         tokio::spawn(async move {
@@ -386,7 +391,6 @@ impl ControlPlane {
                 }
             }
         });
-        Ok(())
     }
 
     /// Waits for the gateway's start, but not for long: its repair may need the API.

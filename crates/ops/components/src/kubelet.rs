@@ -232,15 +232,7 @@ impl PreparedNode {
         let mut tasks = JoinSet::new();
         tasks.spawn(service_route::route_services(instance, services, self.addresses()));
 
-        let routes_config = RoutesConfig {
-            pod_routers: self.data_plane.pod_routers.subscribe(),
-            node_name: self.config.name.clone(),
-            instance: self.config.instance.clone(),
-            encryption: self.encryption,
-            routing: self.pod_routing,
-            external_ips: self.config.cloud.external_ips.clone(),
-            cluster_cidrs: self.cluster_cidrs.clone(),
-        };
+        let routes_config = self.routes_config();
         knarr_host_network::routes::prepare(&routes_config).await?;
         let routes =
             knarr_host_network::routes::run(routes_config, informers.clone(), shutdown.clone());
@@ -295,6 +287,18 @@ impl PreparedNode {
 
         tokio::try_join!(host_network, kubelet, proxy, routes, policies, data_plane)?;
         Ok(())
+    }
+
+    fn routes_config(&self) -> RoutesConfig {
+        RoutesConfig {
+            pod_routers: self.data_plane.pod_routers.subscribe(),
+            node_name: self.config.name.clone(),
+            instance: self.config.instance.clone(),
+            encryption: self.encryption,
+            routing: self.pod_routing,
+            external_ips: self.config.cloud.external_ips.clone(),
+            cluster_cidrs: self.cluster_cidrs.clone(),
+        }
     }
 }
 

@@ -181,14 +181,7 @@ async fn open_log(
 
     let missing_keys = match owner {
         Owner::Nobody if superseded.is_none() => {
-            let has_members = membership.joins() || member.names_members();
-            if !has_members && knarr_os::paths::server_token(data).exists() {
-                return Err(Fatal(format!(
-                    "this server was a member of a group, but its state is missing from {}: \
-                     rejoin with --join, or create a new cluster in another --data-dir",
-                    knarr_os::paths::store(data).display()
-                )));
-            }
+            refuse_lost_state(data, membership.joins() || member.names_members())?;
             Some(KeyScope::All)
         }
         Owner::Store if membership.joins() => {
@@ -215,6 +208,18 @@ async fn open_log(
             Ok(OpenStore::alone_on(store, data, target)?)
         }
     }
+}
+
+/// Keeps a former member whose store is missing from founding a new cluster.
+fn refuse_lost_state(data: &Path, has_members: bool) -> Result<(), Fatal> {
+    if !has_members && knarr_os::paths::server_token(data).exists() {
+        return Err(Fatal(format!(
+            "this server was a member of a group, but its state is missing from {}: \
+                     rejoin with --join, or create a new cluster in another --data-dir",
+            knarr_os::paths::store(data).display()
+        )));
+    }
+    Ok(())
 }
 
 fn open_error(error: OpenError, data: &Path) -> Fatal {

@@ -143,27 +143,7 @@ pub fn drop_reserved_ports(sandbox: &mut cri::PodSandboxConfig, reserved: &Reser
 /// The sandbox of a Pod.
 pub fn sandbox(pod: &Pod, paths: &Paths, attempt: u32) -> cri::PodSandboxConfig {
     let spec = spec(pod);
-    let sysctls = spec.security_context.as_ref().and_then(|context| context.sysctls.clone());
-    let sysctls = sysctls.unwrap_or_default().into_iter();
-    let sysctls = sysctls.map(|sysctl| (normalized(&sysctl.name), sysctl.value));
-
-    let mut linux = cri::LinuxPodSandboxConfig {
-        cgroup_parent: cgroup(pod, paths),
-        sysctls: sysctls.collect(),
-        ..cri::LinuxPodSandboxConfig::default()
-    };
-    linux.resources = Some(match resources::has_pod_level(&spec) {
-        true => resources::of_group(pod),
-        false => resources::share_of(pod),
-    });
-
-    linux.security_context.namespace_options = namespaces(&spec);
-    let inits = spec.init_containers.iter().flatten();
-    linux.security_context.privileged = inits.chain(&spec.containers).any(privileged);
-    let pod_context = spec.security_context.as_ref();
-    linux.security_context.selinux_options = pod_context
-        .and_then(|pod_context| pod_context.se_linux_options.as_ref())
-        .map(selinux_options);
+    let linux = linux_sandbox(pod, &spec, paths);
 
     cri::PodSandboxConfig {
         metadata: cri::PodSandboxMetadata {
@@ -181,6 +161,31 @@ pub fn sandbox(pod: &Pod, paths: &Paths, attempt: u32) -> cri::PodSandboxConfig 
         networks: Vec::new(),
         dns_config: None,
     }
+}
+
+fn linux_sandbox(pod: &Pod, spec: &PodSpec, paths: &Paths) -> cri::LinuxPodSandboxConfig {
+    let sysctls = spec.security_context.as_ref().and_then(|context| context.sysctls.clone());
+    let sysctls = sysctls.unwrap_or_default().into_iter();
+    let sysctls = sysctls.map(|sysctl| (normalized(&sysctl.name), sysctl.value));
+
+    let mut linux = cri::LinuxPodSandboxConfig {
+        cgroup_parent: cgroup(pod, paths),
+        sysctls: sysctls.collect(),
+        ..cri::LinuxPodSandboxConfig::default()
+    };
+    linux.resources = Some(match resources::has_pod_level(spec) {
+        true => resources::of_group(pod),
+        false => resources::share_of(pod),
+    });
+
+    linux.security_context.namespace_options = namespaces(spec);
+    let inits = spec.init_containers.iter().flatten();
+    linux.security_context.privileged = inits.chain(&spec.containers).any(privileged);
+    let pod_context = spec.security_context.as_ref();
+    linux.security_context.selinux_options = pod_context
+        .and_then(|pod_context| pod_context.se_linux_options.as_ref())
+        .map(selinux_options);
+    linux
 }
 
 /// Rejects features that only the embedded runtime supports.

@@ -75,25 +75,8 @@ pub fn mirror_pod(
     let given = pod["metadata"]["uid"].as_str().map(str::to_owned);
     let uid = given.filter(|uid| !uid.is_empty()).unwrap_or_else(|| uid(&pod, path, owner.name));
 
-    let metadata = &mut pod["metadata"];
-    metadata["name"] = name.into();
-    if metadata["namespace"].as_str().unwrap_or_default().is_empty() {
-        metadata["namespace"] = "default".into();
-    }
-
-    if !metadata["annotations"].is_object() {
-        metadata["annotations"] = json!({});
-    }
-    for (key, text) in [(MIRROR, &uid), (HASH, &uid), (SOURCE, &"file".to_owned())] {
-        metadata["annotations"][key] = text.as_str().into();
-    }
-    metadata["annotations"][SEEN] = format!("{now}").into();
-
-    metadata["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Node",
-        "name": owner.name, "uid": owner.uid, "controller": true}]);
-    if let Some(fields) = metadata.as_object_mut() {
-        fields.remove("uid");
-    }
+    pod["metadata"]["name"] = name.into();
+    mark_as_mirror(&mut pod["metadata"], &uid, &owner, now);
 
     pod["spec"]["nodeName"] = owner.name.into();
     // Tolerate all NoExecute taints, so that node problems do not evict a static Pod.
@@ -103,6 +86,27 @@ pub fn mirror_pod(
         None => pod["spec"]["tolerations"] = json!([toleration]),
     }
     Ok((uid, pod))
+}
+
+/// Completes a mirror Pod's metadata. The static Pod's `uid` moves into its annotations.
+fn mark_as_mirror(metadata: &mut Value, uid: &str, owner: &Owner<'_>, now: Timestamp) {
+    if metadata["namespace"].as_str().unwrap_or_default().is_empty() {
+        metadata["namespace"] = "default".into();
+    }
+
+    if !metadata["annotations"].is_object() {
+        metadata["annotations"] = json!({});
+    }
+    for (key, text) in [(MIRROR, uid), (HASH, uid), (SOURCE, "file")] {
+        metadata["annotations"][key] = text.into();
+    }
+    metadata["annotations"][SEEN] = format!("{now}").into();
+
+    metadata["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Node",
+        "name": owner.name, "uid": owner.uid, "controller": true}]);
+    if let Some(fields) = metadata.as_object_mut() {
+        fields.remove("uid");
+    }
 }
 
 /// A static Pod's uid: a hash of its manifest, the node name and the file's path.

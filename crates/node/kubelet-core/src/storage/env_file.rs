@@ -65,14 +65,7 @@ fn parse(text: &str, key: &str) -> Result<String, &'static str> {
         }
 
         // The value may span lines, so continue in `rest`, not in `line`.
-        let after_equals = rest.split_once('=').map_or("", |(_, value)| value);
-        let quoted = after_equals.strip_prefix('\'').ok_or("no quoted value")?;
-        let (value, after) = quoted.split_once('\'').ok_or("unterminated quote")?;
-        let (comment, next_lines) = after.split_once('\n').unwrap_or((after, ""));
-        let comment = comment.trim_start_matches(blank);
-        if !comment.is_empty() && !comment.starts_with('#') {
-            return Err("unexpected text after the value");
-        }
+        let (value, next_lines) = split_quoted_value(rest)?;
 
         if name == key {
             return Ok(value.to_owned());
@@ -80,6 +73,20 @@ fn parse(text: &str, key: &str) -> Result<String, &'static str> {
         rest = next_lines;
     }
     Ok(String::new())
+}
+
+/// Splits `NAME='value' # comment` into the value and the lines after it.
+fn split_quoted_value(text: &str) -> Result<(&str, &str), &'static str> {
+    let after_equals = text.split_once('=').map_or("", |(_, value)| value);
+    let quoted = after_equals.strip_prefix('\'').ok_or("no quoted value")?;
+    let (value, after) = quoted.split_once('\'').ok_or("unterminated quote")?;
+
+    let (comment, next_lines) = after.split_once('\n').unwrap_or((after, ""));
+    let comment = comment.trim_start_matches([' ', '\t']);
+    if !comment.is_empty() && !comment.starts_with('#') {
+        return Err("unexpected text after the value");
+    }
+    Ok((value, next_lines))
 }
 
 #[cfg(test)]

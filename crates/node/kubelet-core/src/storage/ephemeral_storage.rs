@@ -47,6 +47,12 @@ fn bound(text: &str) -> Option<Quantity> {
 
 /// The eviction message, if a Pod exceeds a limit.
 pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<String> {
+    exceeded_by_volume(pod, usage)
+        .or_else(|| exceeded_by_pod(pod, usage))
+        .or_else(|| exceeded_by_container(pod, usage))
+}
+
+fn exceeded_by_volume(pod: &Pod, usage: &Usage) -> Option<String> {
     for volume in volumes(pod) {
         let limit = volume.empty_dir.as_ref().and_then(|dir| dir.size_limit.as_ref());
         let Some(limit) = limit.and_then(|quantity| bound(&quantity.0)) else { continue };
@@ -58,16 +64,20 @@ pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<String> {
             ));
         }
     }
+    None
+}
 
+fn exceeded_by_pod(pod: &Pod, usage: &Usage) -> Option<String> {
     // Usage that cannot be measured counts as the maximum.
     let parts = usage.volumes.values().chain(usage.containers.values());
     let used = parts.fold(usage.files, |sum, part| sum.saturating_add(*part));
-    let total = apps(pod).filter_map(limit).reduce(|total, limit| &total + &limit);
-    if let Some(total) = total.filter(|total| used > total.value()) {
-        let what = "Pod ephemeral local storage usage exceeds the total limit of containers";
-        return Some(format!("{what} {total}. "));
-    }
+    let total = apps(pod).filter_map(limit).reduce(|total, limit| &total + &limit)?;
 
+    let what = "Pod ephemeral local storage usage exceeds the total limit of containers";
+    (used > total.value()).then(|| format!("{what} {total}. "))
+}
+
+fn exceeded_by_container(pod: &Pod, usage: &Usage) -> Option<String> {
     for container in apps(pod) {
         let name = &container.name;
         let Some(limit) = limit(container) else { continue };

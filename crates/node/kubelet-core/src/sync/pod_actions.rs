@@ -74,17 +74,26 @@ pub fn decide(
     replaced.extend(newly_replaced);
 
     // Remember the latest attempt of each container that this decision resets.
+    record_resets(reset, observed, &decision);
+    Some(decision)
+}
+
+fn record_resets(
+    reset: &mut BTreeMap<String, ContainerStatus>,
+    observed: &Observed,
+    decision: &Decision,
+) {
     let is_reset = |run: &&ContainerStatus| {
         let mut actions = decision.actions.iter();
         actions.any(|it| matches!(it, Action::ResetContainer { id } if *id == run.id))
     };
+
     for run in observed.containers.iter().filter(is_reset) {
         let name = &run.metadata.name;
         if reset.get(name).is_none_or(|known| known.metadata.attempt <= run.metadata.attempt) {
             reset.insert(name.clone(), run.clone());
         }
     }
-    Some(decision)
 }
 
 /// Formats a container for upstream's messages: `NAME pod=POD_NAMESPACE(UID)`, where `before` is

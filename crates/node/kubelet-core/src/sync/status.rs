@@ -78,14 +78,7 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
 
     let mut inits: Vec<Value> =
         view.inits().iter().map(|c| container_status(view, waiting, c)).collect();
-    let mut apps = Vec::with_capacity(view.spec.containers.len());
-    for app in &view.spec.containers {
-        let mut status = container_status(view, waiting, app);
-        if let Some(health) = view.observed.device_health.get(&app.name) {
-            status["allocatedResourcesStatus"] = health.clone().into();
-        }
-        apps.push(status);
-    }
+    let mut apps = app_statuses(view, waiting);
 
     let phase = phase(view);
     let conditions = conditions(view, phase, &apps, &inits);
@@ -121,6 +114,19 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
     resource_status::of_pod(view, phase, &mut status);
     addresses(view.observed, &mut status);
     status
+}
+
+/// The statuses of the regular containers, with the health of their devices.
+fn app_statuses(view: &PodView<'_>, waiting: &Waiting) -> Vec<Value> {
+    let mut apps = Vec::with_capacity(view.spec.containers.len());
+    for app in &view.spec.containers {
+        let mut status = container_status(view, waiting, app);
+        if let Some(health) = view.observed.device_health.get(&app.name) {
+            status["allocatedResourcesStatus"] = health.clone().into();
+        }
+        apps.push(status);
+    }
+    apps
 }
 
 fn start_time(view: &PodView<'_>) -> String {
@@ -351,16 +357,7 @@ fn container_status(view: &PodView<'_>, waiting: &Waiting, container: &Container
     }
 
     let newest = runs.first();
-    let current_state = match (wait_reason, newest) {
-        (Some((reason, message)), _) if message.is_empty() => {
-            json!({"waiting": {"reason": reason}})
-        }
-        (Some((reason, message)), _) => json!({"waiting": {"reason": reason, "message": message}}),
-        (None, Some(run)) => state(view, container, run),
-        (None, None) => view
-            .inferred_state(container)
-            .unwrap_or_else(|| json!({"waiting": {"reason": default_wait(view, container)}})),
-    };
+    let current_state = current_state(view, waiting, container, newest.copied());
 
     let reported = view.reported(&container.name);
     let reset = view.reset.get(&container.name);
@@ -371,13 +368,7 @@ fn container_status(view: &PodView<'_>, waiting: &Waiting, container: &Container
         None => reported.map_or(json!({}), |status| removed(status, &id)),
     };
 
-    let runs_to_completion =
-        view.inits().iter().any(|c| c.name == container.name) && !is_sidecar(container);
-    let is_ready = if runs_to_completion {
-        newest.is_some_and(|run| run.state == ContainerState::Exited && run.exit_code == 0)
-    } else {
-        newest.is_some_and(|run| view.ready(container, run))
-    };
+    let is_ready = newest.is_some_and(|run| is_reported_ready(view, container, run));
     let restart_count = match newest.copied().or(reset) {
         Some(run) => i32::try_from(run.metadata.attempt).unwrap_or(i32::MAX),
         None => reported.map_or(0, |status| status.restart_count),
@@ -405,6 +396,36 @@ fn container_status(view: &PodView<'_>, waiting: &Waiting, container: &Container
     }
     mounts::add_status(container, view.observed.recursive_read_only, &mut status);
     status
+}
+
+/// The `state` field. A reason to wait takes precedence over the `newest` instance.
+fn current_state(
+    view: &PodView<'_>,
+    waiting: &Waiting,
+    container: &Container,
+    newest: Option<&ContainerStatus>,
+) -> Value {
+    match (waiting.0.get(&container.name), newest) {
+        (Some((reason, message)), _) if message.is_empty() => {
+            json!({"waiting": {"reason": reason}})
+        }
+        (Some((reason, message)), _) => json!({"waiting": {"reason": reason, "message": message}}),
+        (None, Some(run)) => state(view, container, run),
+        (None, None) => view
+            .inferred_state(container)
+            .unwrap_or_else(|| json!({"waiting": {"reason": default_wait(view, container)}})),
+    }
+}
+
+/// An init container other than a sidecar is ready once it has succeeded.
+fn is_reported_ready(view: &PodView<'_>, container: &Container, run: &ContainerStatus) -> bool {
+    let runs_to_completion =
+        view.inits().iter().any(|c| c.name == container.name) && !is_sidecar(container);
+    if runs_to_completion {
+        run.state == ContainerState::Exited && run.exit_code == 0
+    } else {
+        view.ready(container, run)
+    }
 }
 
 /// The image of the last container, or that of the spec if the runtime has no name for it.

@@ -59,6 +59,17 @@ pub(super) fn check(parent: &str, key: &Node, value: &Node, out: &mut Converted)
         return;
     }
 
+    check_value(path, accepted, key, value, out);
+}
+
+/// `accepted` lists the field's supported values; it is `None` for a section.
+fn check_value(
+    path: String,
+    accepted: Option<&str>,
+    key: &Node,
+    value: &Node,
+    out: &mut Converted,
+) {
     let is_empty =
         value.to_json().is_ok_and(|it| [Value::Null, json!({}), json!([])].contains(&it));
     if is_empty {

@@ -152,15 +152,7 @@ pub fn read<'de>(tree: impl Deserializer<'de>) -> Result<Vec<CredentialProvider>
 
 impl CredentialProvider {
     fn check(&self) -> Result<(), String> {
-        let invalid = |detail: &str| {
-            Err(format!("name: Invalid value: {:?}: provider name cannot {detail}", self.name))
-        };
-        match &*self.name {
-            name if name.contains('/') => return invalid("contain '/'"),
-            name if name.contains(' ') => return invalid("contain spaces"),
-            name @ ("." | "..") => return invalid(&format!("be '{name}'")),
-            _ => {}
-        }
+        self.check_name()?;
 
         if !PROTOCOLS.contains(&&*self.api_version) {
             let version = &self.api_version;
@@ -170,19 +162,7 @@ impl CredentialProvider {
             ));
         }
 
-        if self.match_images.is_empty() {
-            return Err(
-                "matchImages: Required value: at least 1 item in matchImages is required".into()
-            );
-        }
-        for (index, image) in self.match_images.iter().enumerate() {
-            check_pattern(image).map_err(|detail| {
-                format!(
-                    "matchImages[{index}]: Invalid value: {image:?}: match image is invalid: \
-                     {detail}"
-                )
-            })?;
-        }
+        self.check_match_images()?;
 
         if self.default_cache_duration.is_negative() {
             let detail = "must be greater than or equal to 0";
@@ -195,6 +175,36 @@ impl CredentialProvider {
             return Err(format!("tokenAttributes: Forbidden: {detail}"));
         }
         attributes.check().map_err(|detail| format!("tokenAttributes{detail}"))
+    }
+
+    fn check_name(&self) -> Result<(), String> {
+        let invalid = |detail: &str| {
+            Err(format!("name: Invalid value: {:?}: provider name cannot {detail}", self.name))
+        };
+        match &*self.name {
+            name if name.contains('/') => invalid("contain '/'"),
+            name if name.contains(' ') => invalid("contain spaces"),
+            name @ ("." | "..") => invalid(&format!("be '{name}'")),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_match_images(&self) -> Result<(), String> {
+        if self.match_images.is_empty() {
+            return Err(
+                "matchImages: Required value: at least 1 item in matchImages is required".into()
+            );
+        }
+
+        for (index, image) in self.match_images.iter().enumerate() {
+            check_pattern(image).map_err(|detail| {
+                format!(
+                    "matchImages[{index}]: Invalid value: {image:?}: match image is invalid: \
+                     {detail}"
+                )
+            })?;
+        }
+        Ok(())
     }
 }
 

@@ -175,28 +175,9 @@ impl CpuManager {
             return Ok(());
         }
 
+        self.check_shared_pool(&shared)?;
+
         let text = cpu_list(&shared);
-        if shared.is_empty() {
-            return Err("default cpuset cannot be empty".into());
-        }
-
-        if self.options.has(PolicyOption::StrictReservation) {
-            let overlap = &self.reserved & &shared;
-            if !overlap.is_empty() {
-                return Err(format!(
-                    "some of strictly reserved cpus: {:?} are present in defaultCpuSet: {text:?}",
-                    cpu_list(&overlap)
-                )
-                .into());
-            }
-        } else if !self.reserved.is_subset(&shared) {
-            let reserved = cpu_list(&self.reserved);
-            return Err(format!(
-                "not all reserved cpus: {reserved:?} are present in defaultCpuSet: {text:?}"
-            )
-            .into());
-        }
-
         let mut recorded = shared.clone();
         for (pod, containers) in &exclusive {
             for (name, cpus) in containers {
@@ -224,6 +205,32 @@ impl CpuManager {
         }
 
         (self.shared, self.exclusive) = (shared, exclusive);
+        Ok(())
+    }
+
+    /// The shared pool must contain all reserved CPUs, or none with strict reservation.
+    fn check_shared_pool(&self, shared: &CpuSet) -> Result<(), ConfigError> {
+        let text = cpu_list(shared);
+        if shared.is_empty() {
+            return Err("default cpuset cannot be empty".into());
+        }
+
+        if self.options.has(PolicyOption::StrictReservation) {
+            let overlap = &self.reserved & shared;
+            if !overlap.is_empty() {
+                return Err(format!(
+                    "some of strictly reserved cpus: {:?} are present in defaultCpuSet: {text:?}",
+                    cpu_list(&overlap)
+                )
+                .into());
+            }
+        } else if !self.reserved.is_subset(shared) {
+            let reserved = cpu_list(&self.reserved);
+            return Err(format!(
+                "not all reserved cpus: {reserved:?} are present in defaultCpuSet: {text:?}"
+            )
+            .into());
+        }
         Ok(())
     }
 
