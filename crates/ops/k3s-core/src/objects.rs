@@ -103,14 +103,7 @@ pub fn adapt(objects: &mut Objects, options: &Options<'_>) -> Report {
     };
     let mut report = Report { had_traefik: add_ons.traefik, ..Report::default() };
 
-    let mut classes: BTreeSet<_> = options.ingress_classes.iter().cloned().collect();
-    if add_ons.traefik {
-        classes.insert("traefik".to_owned());
-    }
-    let classes = Vec::from_iter(classes);
-    ingress_controllers::translate(objects, &classes, &mut report);
-    report.settings.insert("ingress-classes", classes);
-    report.settings.retain(|_, values| !values.is_empty());
+    translate_ingress_controllers(objects, options, add_ons, &mut report);
 
     if add_ons.local_storage {
         report.unsupported.extend(storage_classes::adopt(objects, options.data_dir));
@@ -128,20 +121,48 @@ pub fn adapt(objects: &mut Objects, options: &Options<'_>) -> Report {
         ));
     }
 
+    edit_remaining(objects, &gone.uids, add_ons, &mut report);
+    report
+}
+
+fn translate_ingress_controllers(
+    objects: &Objects,
+    options: &Options<'_>,
+    add_ons: AddOns,
+    report: &mut Report,
+) {
+    let mut classes: BTreeSet<_> = options.ingress_classes.iter().cloned().collect();
+    if add_ons.traefik {
+        classes.insert("traefik".to_owned());
+    }
+    let classes = Vec::from_iter(classes);
+
+    ingress_controllers::translate(objects, &classes, report);
+    report.settings.insert("ingress-classes", classes);
+    report.settings.retain(|_, values| !values.is_empty());
+}
+
+/// Edits each imported object, and removes the owners and finalizers that no longer exist.
+fn edit_remaining(
+    objects: &mut Objects,
+    dropped_uids: &BTreeSet<String>,
+    add_ons: AddOns,
+    report: &mut Report,
+) {
     let uids: BTreeSet<String> =
         objects.values().map(|it| text(it, "/metadata/uid").to_owned()).collect();
+
     for object in objects.values_mut().filter(|object| object.is_object()) {
         // An owner may also be missing because it cannot be read.
         let is_kept = KEPT.contains(&text(object, "/kind"));
         let is_gone = |owner: &Value| {
             let uid = text(owner, "/uid");
-            gone.uids.contains(uid) || is_kept && !uids.contains(uid)
+            dropped_uids.contains(uid) || (is_kept && !uids.contains(uid))
         };
         remove_from(object, "ownerReferences", is_gone);
         remove_from(object, "finalizers", |it| is_orphaned(it.as_str().unwrap_or(""), add_ons));
         report.volumes.extend(edit(object, add_ons));
     }
-    report
 }
 
 /// Drops the objects that only k3s needs, and then their dependents.

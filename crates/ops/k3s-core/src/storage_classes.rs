@@ -35,19 +35,7 @@ pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
             class["allowVolumeExpansion"] = true.into();
         }
 
-        let name = describe(class);
-        if let Some(parameters) = class.get_mut("parameters").and_then(Value::as_object_mut) {
-            let node_path = parameters.get("nodePath").and_then(Value::as_str);
-            if let Some(path) = node_path.filter(|path| is_in_k3s(path)) {
-                lost_parameters.push(format!("{name}: nodePath {path}, which is deleted with k3s"));
-                parameters.remove("nodePath");
-            }
-            if parameters.remove("pathPattern").is_some() {
-                lost_parameters.push(format!(
-                    "{name}: pathPattern; directories are named after their volumes"
-                ));
-            }
-        }
+        lost_parameters.extend(remove_unsupported_parameters(class, is_in_k3s));
 
         if let Some(path) = default_path
             && class["parameters"]["nodePath"].is_null()
@@ -63,6 +51,29 @@ pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
         )
     };
     paths.into_iter().map(describe_lost_path).chain(lost_parameters).collect()
+}
+
+/// Returns a line for each parameter that it removes from the class.
+fn remove_unsupported_parameters(
+    class: &mut Value,
+    is_in_k3s: impl Fn(&str) -> bool,
+) -> Vec<String> {
+    let name = describe(class);
+    let Some(parameters) = class.get_mut("parameters").and_then(Value::as_object_mut) else {
+        return Vec::new();
+    };
+
+    let mut lost_parameters = Vec::new();
+    let node_path = parameters.get("nodePath").and_then(Value::as_str);
+    if let Some(path) = node_path.filter(|path| is_in_k3s(path)) {
+        lost_parameters.push(format!("{name}: nodePath {path}, which is deleted with k3s"));
+        parameters.remove("nodePath");
+    }
+    if parameters.remove("pathPattern").is_some() {
+        lost_parameters
+            .push(format!("{name}: pathPattern; directories are named after their volumes"));
+    }
+    lost_parameters
 }
 
 /// The provisioner's directories as (node, path). A shared file system has an empty node name.

@@ -85,13 +85,23 @@ pub fn run(flags: &UpFlags) -> Result<(), Fatal> {
     // Write the PID now, so that `knarr down` finds the child at any stage of its start.
     pid_file::write_pid_of(&flags.server.data_dir, child.id())?;
 
+    wait_until_ready(flags, &socket, &mut child, &log)
+}
+
+/// Follows the child's notifications until it is ready, fails, or takes too long.
+fn wait_until_ready(
+    flags: &UpFlags,
+    socket: &Socket,
+    child: &mut Child,
+    log: &Path,
+) -> Result<(), Fatal> {
     let deadline = Instant::now() + flags.detach.wait;
     let mut status = "no status reported yet".to_owned();
     loop {
-        match next_event(&socket.inner, &child, deadline)? {
+        match next_event(&socket.inner, child, deadline)? {
             Event::Ready(text) => {
                 println!("{text}");
-                print_access(flags, &log);
+                print_access(flags, log);
                 return Ok(());
             }
             Event::Status(text) => status = text,
@@ -100,7 +110,7 @@ pub fn run(flags: &UpFlags) -> Result<(), Fatal> {
                 child.wait()?;
                 return Err(Fatal(reason));
             }
-            Event::Degraded(reason) => return Err(still_running(&reason, &log)),
+            Event::Degraded(reason) => return Err(still_running(&reason, log)),
             Event::Ended => {
                 let status = child.wait()?;
                 let log = log.display();
@@ -108,7 +118,7 @@ pub fn run(flags: &UpFlags) -> Result<(), Fatal> {
             }
             Event::TooLate => {
                 let wait = flags.detach.wait.as_secs();
-                return Err(still_running(&format!("not ready after {wait}s: {status}"), &log));
+                return Err(still_running(&format!("not ready after {wait}s: {status}"), log));
             }
         }
     }

@@ -225,27 +225,12 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
             flag::register_conditional_shutdown(number, 0, is_in_exec.clone())?;
         }
 
-        let restart = async {
-            RESTART.notified().await;
-            IS_RESTARTING.store(true, Ordering::Relaxed);
-            shutdown_sender.send_replace(true);
-            tokio::time::sleep(RESTART_DRAIN).await;
-        };
-        let signals = async {
-            tokio::select! {
-                _ = received.join_next() => {}
-                () = restart => return,
-            }
-            IS_RESTARTING.store(false, Ordering::Relaxed);
-            sd_notify::stopping();
-            shutdown_sender.send_replace(true);
-            std::future::pending::<()>().await;
-        };
+        let signals = signal_shutdown(&mut received, &shutdown_sender);
 
         tokio::select! {
-        result = role(shutdown) => result,
-        () = signals => Ok(()),
-        () = tidy_periodically(children) => Ok(()),
+            result = role(shutdown) => result,
+            () = signals => Ok(()),
+            () = tidy_periodically(children) => Ok(()),
         }
     });
 
@@ -264,6 +249,30 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
         return at_end(ending(last_signal(), &result)).and(result);
     }
     exec()
+}
+
+/// Starts the shutdown on a signal or a restart request. Completes only if a restart's drain times
+/// out; after a signal, the role has no deadline.
+async fn signal_shutdown(
+    received: &mut tokio::task::JoinSet<Option<()>>,
+    shutdown_sender: &watch::Sender<bool>,
+) {
+    let restart = async {
+        RESTART.notified().await;
+        IS_RESTARTING.store(true, Ordering::Relaxed);
+        shutdown_sender.send_replace(true);
+        tokio::time::sleep(RESTART_DRAIN).await;
+    };
+    tokio::select! {
+        _ = received.join_next() => {}
+        () = restart => return,
+    }
+
+    // A signal cancels a restart that has begun.
+    IS_RESTARTING.store(false, Ordering::Relaxed);
+    sd_notify::stopping();
+    shutdown_sender.send_replace(true);
+    std::future::pending::<()>().await;
 }
 
 fn export_build_info() {

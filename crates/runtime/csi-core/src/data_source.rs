@@ -35,46 +35,52 @@ pub fn clone_source(
     (source, volume): (&Value, &Value),
     driver: &str,
 ) -> Result<Value, String> {
-    let check = || {
-        if source.is_null() {
-            return Err(format!("persistentvolumeclaim {name:?} not found"));
-        }
-        if source["status"]["phase"] != "Bound" {
-            return Err(format!("the PVC DataSource {name} must have a status of Bound"));
-        }
-        if source["metadata"]["deletionTimestamp"].is_string() {
-            return Err(format!("the PVC DataSource {name} is currently being deleted"));
-        }
+    check_clone_source(claim, name, (source, volume), driver)
+        .map_err(failed("PersistentVolumeClaim", name))?;
+    Ok(json!({"volume": {"volume_id": volume["spec"]["csi"]["volumeHandle"]}}))
+}
 
-        if size(claim) < size(source) {
-            return Err(format!(
-                "error, new PVC request must be greater than or equal in size to the specified PVC \
+fn check_clone_source(
+    claim: &Value,
+    name: &str,
+    (source, volume): (&Value, &Value),
+    driver: &str,
+) -> Result<(), String> {
+    if source.is_null() {
+        return Err(format!("persistentvolumeclaim {name:?} not found"));
+    }
+    if source["status"]["phase"] != "Bound" {
+        return Err(format!("the PVC DataSource {name} must have a status of Bound"));
+    }
+    if source["metadata"]["deletionTimestamp"].is_string() {
+        return Err(format!("the PVC DataSource {name} is currently being deleted"));
+    }
+
+    if size(claim) < size(source) {
+        return Err(format!(
+            "error, new PVC request must be greater than or equal in size to the specified PVC \
                  data source, requested {} but source is {}",
-                size(claim),
-                size(source)
-            ));
-        }
+            size(claim),
+            size(source)
+        ));
+    }
 
-        let spec = &volume["spec"];
-        if spec["csi"]["driver"] != driver
-            || spec["claimRef"]["uid"] != source["metadata"]["uid"]
-            || volume["status"]["phase"] != "Bound"
-        {
-            return Err("claim in dataSource not bound or invalid".into());
-        }
-        if mode(claim) != mode(volume) {
-            return Err(format!(
-                "the source PVC and destination PVCs must have the same volume mode for cloning.  \
+    let spec = &volume["spec"];
+    if spec["csi"]["driver"] != driver
+        || spec["claimRef"]["uid"] != source["metadata"]["uid"]
+        || volume["status"]["phase"] != "Bound"
+    {
+        return Err("claim in dataSource not bound or invalid".into());
+    }
+    if mode(claim) != mode(volume) {
+        return Err(format!(
+            "the source PVC and destination PVCs must have the same volume mode for cloning.  \
                  Source is {}, but new PVC requested {}",
-                mode(volume),
-                mode(claim)
-            ));
-        }
-
-        Ok(json!({"volume": {"volume_id": spec["csi"]["volumeHandle"]}}))
-    };
-
-    check().map_err(failed("PersistentVolumeClaim", name))
+            mode(volume),
+            mode(claim)
+        ));
+    }
+    Ok(())
 }
 
 /// The `volume_content_source` of a restore. `snapshot` is the VolumeSnapshot and `content` its
@@ -88,60 +94,79 @@ pub fn snapshot_source(
     (snapshot, content): (&Value, &Value),
     driver: &str,
 ) -> Result<Value, String> {
+    let handle = bound_content_name(name, (snapshot, content), driver)
+        .and_then(|bound| restorable_handle(claim, name, (snapshot, content), bound))
+        .map_err(failed("VolumeSnapshot", name))?;
+    Ok(json!({"snapshot": {"snapshot_id": handle}}))
+}
+
+/// The name of the snapshot's content, which must refer back to it and belong to `driver`.
+fn bound_content_name<'a>(
+    name: &str,
+    (snapshot, content): (&'a Value, &Value),
+    driver: &str,
+) -> Result<&'a str, String> {
+    if snapshot.is_null() {
+        return Err(format!("volumesnapshots.snapshot.storage.k8s.io {name:?} not found"));
+    }
+    if snapshot["metadata"]["deletionTimestamp"].is_string() {
+        return Err(format!("snapshot {name} is being deleted"));
+    }
+
     let status = &snapshot["status"];
-    let check = || {
-        if snapshot.is_null() {
-            return Err(format!("volumesnapshots.snapshot.storage.k8s.io {name:?} not found"));
-        }
-        if snapshot["metadata"]["deletionTimestamp"].is_string() {
-            return Err(format!("snapshot {name} is being deleted"));
-        }
+    let Some(bound) = status["boundVolumeSnapshotContentName"].as_str() else {
+        return Err(format!("snapshot {name} not bound"));
+    };
+    let spec = &content["spec"];
+    if content.is_null() {
+        return Err(format!("error getting snapshotcontent {bound} for snapshot {name}"));
+    }
 
-        let Some(bound) = status["boundVolumeSnapshotContentName"].as_str() else {
-            return Err(format!("snapshot {name} not bound"));
-        };
-        let spec = &content["spec"];
-        if content.is_null() {
-            return Err(format!("error getting snapshotcontent {bound} for snapshot {name}"));
-        }
-        if spec["volumeSnapshotRef"]["uid"] != snapshot["metadata"]["uid"] {
-            return Err(format!(
-                "snapshotcontent {bound} for snapshot {name} is bound to a different snapshot"
-            ));
-        }
-        if spec["driver"] != driver {
-            return Err(format!(
-                "snapshotcontent {bound} for snapshot {name} is not handled by CSI driver {driver}"
-            ));
-        }
+    if spec["volumeSnapshotRef"]["uid"] != snapshot["metadata"]["uid"] {
+        return Err(format!(
+            "snapshotcontent {bound} for snapshot {name} is bound to a different snapshot"
+        ));
+    }
+    if spec["driver"] != driver {
+        return Err(format!(
+            "snapshotcontent {bound} for snapshot {name} is not handled by CSI driver {driver}"
+        ));
+    }
+    Ok(bound)
+}
 
-        let handle = text(&content["status"]["snapshotHandle"]);
-        if status["readyToUse"] != true || handle.is_empty() {
-            return Err(format!("snapshot {name} is not Ready"));
-        }
-        let restore_size = bytes(&status["restoreSize"]);
-        if size(claim) < restore_size {
-            return Err(format!(
-                "requested volume size {} is less than the size {restore_size} for the source \
+/// The snapshot's handle, if it is ready and fits the claim. `bound` is the name of its content.
+fn restorable_handle(
+    claim: &Value,
+    name: &str,
+    (snapshot, content): (&Value, &Value),
+    bound: &str,
+) -> Result<String, String> {
+    let status = &snapshot["status"];
+    let handle = text(&content["status"]["snapshotHandle"]);
+    if status["readyToUse"] != true || handle.is_empty() {
+        return Err(format!("snapshot {name} is not Ready"));
+    }
+
+    let restore_size = bytes(&status["restoreSize"]);
+    if size(claim) < restore_size {
+        return Err(format!(
+            "requested volume size {} is less than the size {restore_size} for the source \
                  snapshot {name}",
-                size(claim)
-            ));
-        }
+            size(claim)
+        ));
+    }
 
-        let source_mode = spec["sourceVolumeMode"].as_str();
-        let may_change = content["metadata"]["annotations"][ALLOW_MODE_CHANGE] == "true";
-        if source_mode.is_some_and(|source_mode| source_mode != mode(claim)) && !may_change {
-            return Err(format!(
-                "requested volume modifies the mode of the source volume but does not have \
+    let source_mode = content["spec"]["sourceVolumeMode"].as_str();
+    let may_change = content["metadata"]["annotations"][ALLOW_MODE_CHANGE] == "true";
+    if source_mode.is_some_and(|source_mode| source_mode != mode(claim)) && !may_change {
+        return Err(format!(
+            "requested volume modifies the mode of the source volume but does not have \
                  permission to do so. {ALLOW_MODE_CHANGE} is not \"true\" on snapshotcontent \
                  {bound}"
-            ));
-        }
-
-        Ok(json!({"snapshot": {"snapshot_id": handle}}))
-    };
-
-    check().map_err(failed("VolumeSnapshot", name))
+        ));
+    }
+    Ok(handle)
 }
 
 #[cfg(test)]

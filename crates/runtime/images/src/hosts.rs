@@ -83,19 +83,27 @@ pub(crate) fn hosts(
         Some(dir) => find(dir, registry)?,
         None => None,
     };
-    let (folder, bytes) = match found {
-        Some(HostDirectory::File(folder, bytes)) => (folder, bytes),
-        Some(HostDirectory::Certificates(host)) => {
-            return Ok(vec![default_host(host, registry, scheme)]);
+    match found {
+        Some(HostDirectory::File(folder, bytes)) => {
+            parse_hosts_file(&folder, &bytes, registry, scheme)
         }
+        Some(HostDirectory::Certificates(host)) => Ok(vec![default_host(host, registry, scheme)]),
         None => {
             let host = Host { resolve: true, ..Host::default() };
-            return Ok(vec![default_host(host, registry, scheme)]);
+            Ok(vec![default_host(host, registry, scheme)])
         }
-    };
+    }
+}
 
+/// The mirrors that the `hosts.toml` in `folder` allows pulls from, and then its server.
+fn parse_hosts_file(
+    folder: &Path,
+    bytes: &[u8],
+    registry: &str,
+    scheme: Scheme,
+) -> Result<Vec<Host>, RegistryError> {
     let path = folder.join("hosts.toml");
-    let file = file::parse(&bytes)
+    let file = file::parse(bytes)
         .map_err(|error| RegistryError::Config(format!("{}: {error}", path.display())))?;
     for why in &file.warnings {
         warn!(file = %path.display(), %why, "ignoring a registry setting");
@@ -109,16 +117,16 @@ pub(crate) fn hosts(
             let is_downgrade =
                 registry_url.starts_with("https:") && !base_url.starts_with("https:");
             let is_registry = authority(&base_url) == authority(&registry_url) && !is_downgrade;
-            hosts.push(Host { is_registry, ..host(base_url, settings, &folder) });
+            hosts.push(Host { is_registry, ..host(base_url, settings, folder) });
         }
     }
 
     let server = match &file.server {
         Some(url) => {
             let base_url = base(url, scheme, file.server_settings.override_path);
-            Host { is_registry: true, ..host(base_url, file.server_settings, &folder) }
+            Host { is_registry: true, ..host(base_url, file.server_settings, folder) }
         }
-        None => default_host(host(String::new(), file.server_settings, &folder), registry, scheme),
+        None => default_host(host(String::new(), file.server_settings, folder), registry, scheme),
     };
     if !hosts.iter().any(|host| host.base == server.base) {
         hosts.push(server);

@@ -228,17 +228,7 @@ impl PodNetwork {
         match primary {
             Some(chain) if chain.is_chained => {
                 // Recorded first: after a crash, no Pod may run with a link but without its mesh.
-                let attachment =
-                    self.cni.begin(chain, AttachRequest::of(config, sandbox, &netns)?)?;
-                let macs = self.attach_built_in(inner, sandbox, config, Path::new(&netns)).await?;
-                let addresses = self.pool().of(sandbox).into_iter();
-                let link = BuiltInLink {
-                    host_name: &self.link(sandbox),
-                    host_mac: macs.host,
-                    pod_mac: macs.pod,
-                    addresses: addresses.map(|ip| (ip, knarr_net::gateway(ip))).collect(),
-                };
-                self.cni.complete_chain(attachment, &link).await?;
+                self.connect_chained(inner, sandbox, config, &netns, chain).await?;
             }
             Some(list) => {
                 let wanted = AttachRequest::of(config, sandbox, &netns)?;
@@ -251,6 +241,30 @@ impl PodNetwork {
         for attachment in secondary {
             self.cni.complete(attachment).await?;
         }
+        Ok(())
+    }
+
+    /// Creates the built-in link, and runs the plugins that are chained to it.
+    async fn connect_chained(
+        &self,
+        inner: &Arc<Inner>,
+        sandbox: &str,
+        config: &PodSandboxConfig,
+        netns: &str,
+        chain: List,
+    ) -> Result<(), BoxError> {
+        // Recorded first: after a crash, no Pod may run with a link but without its mesh.
+        let attachment = self.cni.begin(chain, AttachRequest::of(config, sandbox, netns)?)?;
+        let macs = self.attach_built_in(inner, sandbox, config, Path::new(netns)).await?;
+
+        let addresses = self.pool().of(sandbox).into_iter();
+        let link = BuiltInLink {
+            host_name: &self.link(sandbox),
+            host_mac: macs.host,
+            pod_mac: macs.pod,
+            addresses: addresses.map(|ip| (ip, knarr_net::gateway(ip))).collect(),
+        };
+        self.cni.complete_chain(attachment, &link).await?;
         Ok(())
     }
 

@@ -472,15 +472,26 @@ impl Runtime {
         let version = protocol::record_version(shim_version);
         let record =
             ContainerRecord { version, config: config.clone(), spec, created_at: state::now() };
-        let container_dir = dir.container(&id);
+        self.register_container(&id, sandbox_id, record)?;
+        Ok(id)
+    }
+
+    /// Writes a new container's record, and adds the container to the state.
+    fn register_container(
+        &self,
+        id: &str,
+        sandbox_id: &str,
+        record: ContainerRecord,
+    ) -> Result<(), Error> {
+        let container_dir = self.inner.sandbox_dir(sandbox_id).container(id);
         fs::create_dir_all(&container_dir.0).map_err(io_error("create the container directory"))?;
         state::write(&container_dir.record(), &record.to_json())
             .map_err(io_error("write container.json"))?;
 
         self.inner.inherit_oom_record(sandbox_id, &record.config.metadata.name, &container_dir);
-        let container = Container::new(&id, sandbox_id, record);
-        self.inner.lock().containers.insert(id.clone(), container);
-        Ok(id)
+        let container = Container::new(id, sandbox_id, record);
+        self.inner.lock().containers.insert(id.to_owned(), container);
+        Ok(())
     }
 
     /// Sends a container its stop signal, and SIGKILL after `timeout`. Returns when it has exited;

@@ -216,17 +216,7 @@ impl EtcdServer {
         page.sample(etcd::etcd_server_version, &[ETCD_VERSION], 1);
         page.sample(etcd::etcd_server_id, &[&format!("{:x}", self.store.identity().member)], 1);
 
-        if let Some(group) = self.store.group() {
-            let group = group.borrow();
-            let seconds = |millis| Duration::from_millis(millis).as_secs_f64();
-            page.sample(etcd::knarr_group_entries_behind, &[], group.entries_behind());
-            let limit = seconds(knarr_store::group::consensus::Config::LEARNER_LAG);
-            page.sample(etcd::knarr_group_follower_lag_limit_seconds, &[], limit);
-            // Unknown until the member has caught up once since it started.
-            if let Some(millis) = group.behind_since(self.store.now()) {
-                page.sample(replication::knarr_group_lag_seconds, &[], seconds(millis));
-            }
-        }
+        self.write_replication_lag(&mut page);
 
         for (metric, value) in self.store.group_gauges() {
             page.sample(metric, &[], value);
@@ -246,6 +236,20 @@ impl EtcdServer {
             }
         }
         page.into_text() + &process_page()
+    }
+
+    fn write_replication_lag(&self, page: &mut Page) {
+        let Some(group) = self.store.group() else { return };
+        let group = group.borrow();
+        let seconds = |millis| Duration::from_millis(millis).as_secs_f64();
+
+        page.sample(etcd::knarr_group_entries_behind, &[], group.entries_behind());
+        let limit = seconds(knarr_store::group::consensus::Config::LEARNER_LAG);
+        page.sample(etcd::knarr_group_follower_lag_limit_seconds, &[], limit);
+        // Unknown until the member has caught up once since it started.
+        if let Some(millis) = group.behind_since(self.store.now()) {
+            page.sample(replication::knarr_group_lag_seconds, &[], seconds(millis));
+        }
     }
 
     fn samples(&self) -> Vec<(&'static Metric, u64)> {

@@ -309,21 +309,19 @@ impl Records {
         apply_record: &mut impl FnMut(Record<'_>) -> Result<(), String>,
     ) -> Result<End, OpenError> {
         let name = segment_name(first_index);
+        let corrupt_at =
+            |offset: usize, reason: &str| OpenError::corrupt(&name, offset as u64, reason);
         self.check_header(&name, bytes, first_index)?;
         // The first segment may overlap the checkpoint; later ones must be contiguous.
         if first_index > self.next() {
-            return Err(OpenError::corrupt(&name, 0, "the log has a gap before this segment"));
+            return Err(corrupt_at(0, "the log has a gap before this segment"));
         }
 
         let mut expected_index = first_index;
         let mut offset = FILE_HEADER;
         while let Some(record) = Record::decode(&bytes[offset..]) {
             if record.index != expected_index {
-                return Err(OpenError::corrupt(
-                    &name,
-                    offset as u64,
-                    "the record's index is wrong",
-                ));
+                return Err(corrupt_at(offset, "the record's index is wrong"));
             }
 
             let size = Record::size(record.payload.len());
@@ -331,8 +329,7 @@ impl Records {
             if record.index > self.last {
                 (self.last, self.term) = (record.index, record.term);
                 self.log_bytes += size as u64;
-                apply_record(record)
-                    .map_err(|reason| OpenError::corrupt(&name, offset as u64, &reason))?;
+                apply_record(record).map_err(|reason| corrupt_at(offset, &reason))?;
             }
             offset += size;
             expected_index += 1;
@@ -342,13 +339,9 @@ impl Records {
             return Err(OpenError::TooNew { file: name, oldest_reader });
         }
         let torn = judge_tail(&bytes[offset..], expected_index, place)
-            .map_err(|reason| OpenError::corrupt(&name, offset as u64, reason))?;
+            .map_err(|reason| corrupt_at(offset, reason))?;
         if self.last >= expected_index {
-            return Err(OpenError::corrupt(
-                &name,
-                offset as u64,
-                "acknowledged records are missing",
-            ));
+            return Err(corrupt_at(offset, "acknowledged records are missing"));
         }
         Ok(End { offset, torn })
     }

@@ -208,12 +208,7 @@ impl Files {
 
             let is_known = k3s::is_key(name) || flags.iter().any(|it| it.get_long() == Some(name));
             if !is_known {
-                let listed = flags.iter().filter(|flag| !flag.is_hide_set());
-                let error =
-                    Error::unknown_key(position, name, listed.filter_map(|flag| flag.get_long()));
-                // The key may be a misspelling of one that selects the cluster.
-                self.is_cluster_uncertain |= name.len() < 20 && nearest(name, SELECTING).is_some();
-                errors.push(error);
+                errors.push(self.unknown_key(flags, key, name));
                 continue;
             }
 
@@ -235,6 +230,14 @@ impl Files {
             self.set(name, values, file, position);
         }
         errors
+    }
+
+    fn unknown_key(&mut self, flags: &[&Arg], key: &Node, name: &str) -> Error {
+        // The key may be a misspelling of one that selects the cluster.
+        self.is_cluster_uncertain |= name.len() < 20 && nearest(name, SELECTING).is_some();
+
+        let listed = flags.iter().filter(|flag| !flag.is_hide_set());
+        Error::unknown_key(key.position(), name, listed.filter_map(|flag| flag.get_long()))
     }
 
     fn set(&mut self, name: &str, values: Vec<Scalar>, file: &Path, at: Position) {

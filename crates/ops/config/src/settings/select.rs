@@ -268,17 +268,21 @@ fn add_for_command(
 
     // As in kind, `delete cluster` does not ask about a cluster that `create cluster` made.
     if command == "reset" && line.given.values.contains_key("kind-syntax") {
-        let is_absent =
-            !selected.selection.is_explicit && selected.data_dir.try_exists().is_ok_and(|it| !it);
-        let is_disposable = || {
-            Remembered::read(&selected.data_dir).ok().flatten().is_some_and(|it| it.is_disposable)
-        };
-        let has_yes = line.args.iter().any(|arg| arg == "-y");
-        if !has_yes && (is_absent || is_meant && is_disposable()) {
-            selected.set("yes", "true");
-        }
+        skip_confirmation_if_disposable(selected, line, is_meant);
     }
     Ok(())
+}
+
+fn skip_confirmation_if_disposable(selected: &mut Selected, line: &Line<'_>, is_meant: bool) {
+    let is_absent =
+        !selected.selection.is_explicit && selected.data_dir.try_exists().is_ok_and(|it| !it);
+    let is_disposable =
+        || Remembered::read(&selected.data_dir).ok().flatten().is_some_and(|it| it.is_disposable);
+
+    let has_yes = line.args.iter().any(|arg| arg == "-y");
+    if !has_yes && (is_absent || is_meant && is_disposable()) {
+        selected.set("yes", "true");
+    }
 }
 
 /// Looks for a cluster among those in the usual places.

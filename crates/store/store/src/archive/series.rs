@@ -112,20 +112,25 @@ impl Series {
         }
 
         // A series that does not reach the in-memory history has a gap, and starts anew.
-        let mut files = series.lock();
-        if files.entries.is_empty() || files.end < floor {
-            if let Some(last) = files.entries.last() {
-                let error = PastError::Damaged { file: last.name(), offset: last.len };
-                tracing::warn!(
-                    %error,
-                    floor = floor.0,
-                    "the history archive is damaged; older history is lost"
-                );
-            }
-            *files = Files { entries: Vec::new(), end: floor };
-        }
-        drop(files);
+        series.restart_if_behind(floor);
         Ok(series)
+    }
+
+    fn restart_if_behind(&self, floor: Revision) {
+        let mut files = self.lock();
+        if !files.entries.is_empty() && files.end >= floor {
+            return;
+        }
+
+        if let Some(last) = files.entries.last() {
+            let error = PastError::Damaged { file: last.name(), offset: last.len };
+            tracing::warn!(
+                %error,
+                floor = floor.0,
+                "the history archive is damaged; older history is lost"
+            );
+        }
+        *files = Files { entries: Vec::new(), end: floor };
     }
 
     /// Returns a file's entry, its last revision and the length of its torn tail. Only in the last

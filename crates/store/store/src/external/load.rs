@@ -61,10 +61,7 @@ async fn load_once(link: &Link) -> Result<Loaded, StoreError> {
         };
 
         // Size the next page by the values seen in this one.
-        let bytes: usize = answer.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-        page_keys = (PAGE_BYTES.saturating_mul(page_keys) / bytes.max(1))
-            .min(page_keys * 4)
-            .clamp(MIN_PAGE, max_page_keys);
+        page_keys = next_page_size(&answer, page_keys).clamp(MIN_PAGE, max_page_keys);
 
         // The newest write, by which the mirror recognizes a restored etcd.
         anchor = answer.kvs.iter().chain(&anchor).max_by_key(|kv| kv.mod_revision).cloned();
@@ -90,6 +87,12 @@ async fn load_once(link: &Link) -> Result<Loaded, StoreError> {
 
     let keyspace = restore.finish().map_err(|error| StoreError::Etcd(error.to_string().into()))?;
     Ok(Loaded { keyspace, header: first_header.unwrap_or_default(), anchor })
+}
+
+/// The number of keys that would fill [`PAGE_BYTES`], but at most four times as many as before.
+fn next_page_size(answer: &pb::RangeResponse, page_keys: usize) -> usize {
+    let bytes: usize = answer.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+    (PAGE_BYTES.saturating_mul(page_keys) / bytes.max(1)).min(page_keys * 4)
 }
 
 fn push(restore: &mut Restore, item: Item) -> Result<(), StoreError> {
