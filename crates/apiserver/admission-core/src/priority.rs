@@ -3,6 +3,7 @@
 
 use alloc::borrow::ToOwned;
 use alloc::format;
+use alloc::string::String;
 
 use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
 use knarr_apiserver_context_core::object::{field, set, text, tree};

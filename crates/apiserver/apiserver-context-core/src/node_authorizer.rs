@@ -111,7 +111,6 @@ impl Placement {
         let is_readable = |stored: &&[u8]| !stored.starts_with(MARK);
         let old = old.filter(is_readable);
         let Some(new) = new.filter(is_readable) else {
-            // Without the old version, the Pod may have been on any node.
             Self::remove_from_its_node(this, &key, old);
             return;
         };
@@ -139,6 +138,7 @@ impl Placement {
         }
     }
 
+    /// Without the `old` version, the Pod may have been on any node.
     fn remove_from_its_node(this: &mut Arc<Self>, key: &ObjectKey, old: Option<&[u8]>) {
         let nodes: Vec<Arc<str>> = match old {
             Some(old) => node_name(old).map(Arc::from).into_iter().collect(),

@@ -42,7 +42,7 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
         |entry: Part<'_>| ["Object", "External"].contains(&entry.get("type").text());
     if spec.get("minReplicas").int() == Some(0) && !metrics.items().any(scales_from_zero) {
         let detail = "must specify at least one Object or External metric to support scaling to \
-                          zero replicas";
+                      zero replicas";
         metrics.forbidden(detail, out);
     }
 

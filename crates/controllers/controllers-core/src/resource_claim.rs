@@ -167,7 +167,7 @@ fn creation_failed(pod: &CachedObject, claim: &str, why: &str) -> Event {
 fn template_not_found(pod: &CachedObject, claim: &str, template_name: &str) -> Event {
     let why = format!(
         "resource claim template {template_name:?}: resourceclaimtemplate.resource.k8s.io \
-                 {template_name:?} not found"
+         {template_name:?} not found"
     );
     creation_failed(pod, claim, &why)
 }

@@ -19,6 +19,7 @@ use serde::Deserialize;
 use crate::algorithm::{SchedulingAlgorithm, Unplaced};
 use crate::cache::{Cache, CachedPod, NodeChange, NodeIndex, PodChange};
 use crate::configuration::Configuration;
+use crate::diagnosis::FitError;
 use crate::extender::{self, ExtenderCall, ExtenderResponses, Interruption, field};
 use crate::framework::{Candidate, ClusterEvent, Nomination};
 use crate::listers::Kind;

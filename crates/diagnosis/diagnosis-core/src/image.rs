@@ -190,10 +190,10 @@ fn denied(pod: &Object<'_>, image: &str, cluster: &Snapshot) -> Finding {
 
     let message = format!(
         "{registry} needs credentials or has no such repository, and the Pod has no \
-             imagePullSecrets"
+         imagePullSecrets"
     );
     let remedy = "check the name of the image, or add a Secret with the registry's credentials to \
-                      imagePullSecrets";
+                  imagePullSecrets";
     Finding::new(Code::RegistryDenied, message)
         .because(unused_secret_hint(pod, registry, cluster))
         .remedy(remedy)

@@ -14,7 +14,7 @@ use knarr_lb_speaker_core::bgp::{Ended, Problem, Routes, Session, Speaker};
 use knarr_net::{NetError, Network, sign_segments};
 use knarr_network_api_core::bgp_peer::{BgpPeer, PASSWORDS};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpSocket;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -227,17 +227,12 @@ impl Router {
             warn!(%error, "failed to enable forwarding; external traffic may not reach Pods");
         }
 
-        self.run_session(
-            stream,
-            Session::new(self.speaker(local), began.elapsed()),
-            began,
-            directives,
-        )
-        .await
+        let session = Session::new(self.speaker(local), began.elapsed());
+        self.drive_session(stream, session, began, directives).await
     }
 
     /// Drives a session over its connection. The session's times are relative to `began`.
-    async fn run_session(
+    async fn drive_session(
         &self,
         mut stream: TcpStream,
         mut session: Session,

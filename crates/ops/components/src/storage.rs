@@ -215,7 +215,7 @@ fn refuse_lost_state(data: &Path, has_members: bool) -> Result<(), Fatal> {
     if !has_members && knarr_os::paths::server_token(data).exists() {
         return Err(Fatal(format!(
             "this server was a member of a group, but its state is missing from {}: \
-                     rejoin with --join, or create a new cluster in another --data-dir",
+             rejoin with --join, or create a new cluster in another --data-dir",
             knarr_os::paths::store(data).display()
         )));
     }

@@ -59,7 +59,7 @@ fn check_clone_source(
     if size(claim) < size(source) {
         return Err(format!(
             "error, new PVC request must be greater than or equal in size to the specified PVC \
-                 data source, requested {} but source is {}",
+             data source, requested {} but source is {}",
             size(claim),
             size(source)
         ));
@@ -75,7 +75,7 @@ fn check_clone_source(
     if mode(claim) != mode(volume) {
         return Err(format!(
             "the source PVC and destination PVCs must have the same volume mode for cloning.  \
-                 Source is {}, but new PVC requested {}",
+             Source is {}, but new PVC requested {}",
             mode(volume),
             mode(claim)
         ));
@@ -152,7 +152,7 @@ fn restorable_handle(
     if size(claim) < restore_size {
         return Err(format!(
             "requested volume size {} is less than the size {restore_size} for the source \
-                 snapshot {name}",
+             snapshot {name}",
             size(claim)
         ));
     }
@@ -162,8 +162,8 @@ fn restorable_handle(
     if source_mode.is_some_and(|source_mode| source_mode != mode(claim)) && !may_change {
         return Err(format!(
             "requested volume modifies the mode of the source volume but does not have \
-                 permission to do so. {ALLOW_MODE_CHANGE} is not \"true\" on snapshotcontent \
-                 {bound}"
+             permission to do so. {ALLOW_MODE_CHANGE} is not \"true\" on snapshotcontent \
+             {bound}"
         ));
     }
     Ok(handle)

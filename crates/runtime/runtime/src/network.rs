@@ -227,7 +227,6 @@ impl PodNetwork {
 
         match primary {
             Some(chain) if chain.is_chained => {
-                // Recorded first: after a crash, no Pod may run with a link but without its mesh.
                 self.connect_chained(inner, sandbox, config, &netns, chain).await?;
             }
             Some(list) => {

@@ -1,6 +1,7 @@
 //! Computes the next actions for a Pod (compare upstream's `computePodActions`).
 
 use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -357,7 +357,7 @@ fn container_status(view: &PodView<'_>, waiting: &Waiting, container: &Container
     }
 
     let newest = runs.first();
-    let current_state = current_state(view, waiting, container, newest.copied());
+    let current_state = state_field(view, waiting, container, newest.copied());
 
     let reported = view.reported(&container.name);
     let reset = view.reset.get(&container.name);
@@ -399,7 +399,7 @@ fn container_status(view: &PodView<'_>, waiting: &Waiting, container: &Container
 }
 
 /// The `state` field. A reason to wait takes precedence over the `newest` instance.
-fn current_state(
+fn state_field(
     view: &PodView<'_>,
     waiting: &Waiting,
     container: &Container,
