@@ -6,6 +6,7 @@ mod other_tools;
 mod rootless;
 mod zpages;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -271,6 +272,14 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
     }
 
     dispatch(cli.command, cli.config).map(|()| ExitCode::SUCCESS)
+}
+
+/// Parses a command line without running it.
+///
+/// # Errors
+/// A flag is unknown, invalid or refused.
+pub fn check_arguments(line: impl IntoIterator<Item: Into<OsString>>) -> Result<(), clap::Error> {
+    Cli::try_parse_from(line.into_iter().map(Into::<OsString>::into)).map(drop)
 }
 
 /// The whole command tree.

@@ -14,7 +14,7 @@ use knarr_process::fatal::Fatal;
 use knarr_process::process::{ALLOCATOR, POD_SHIM};
 use knarr_process::{init, logging, sd_notify, selection};
 
-pub use crate::cli::{agent_command, command};
+pub use crate::cli::{agent_command, check_arguments, command};
 use crate::commands::{cni, kubectl};
 
 /// How the binary is linked to the C library.

@@ -125,7 +125,6 @@ impl FromArgMatches for GivenArguments {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     fn inherited(flags: &str) -> Inherited {
@@ -157,7 +156,7 @@ mod tests {
         assert!(warnings.is_empty());
 
         let agent = ["knarr", "agent", "--server=https://a"].iter().chain(&expected);
-        knarr::command().try_get_matches_from(agent).unwrap();
+        knarr::check_arguments(agent).unwrap();
     }
 
     #[test]

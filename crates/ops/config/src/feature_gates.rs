@@ -108,7 +108,6 @@ fn parse(entry: &str) -> Result<Entry, String> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     fn refusal(entry: &str) -> String {
@@ -143,8 +142,7 @@ mod tests {
     #[test]
     fn every_component_accepts_feature_gates() {
         let parse = |command: &str, gates: &str| {
-            knarr::command()
-                .try_get_matches_from(format!("knarr {command} --feature-gates {gates}").split(' '))
+            knarr::check_arguments(format!("knarr {command} --feature-gates {gates}").split(' '))
         };
 
         for command in [

@@ -249,7 +249,6 @@ impl<'a> Translator<'a> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

@@ -119,7 +119,6 @@ fn remove_flag(args: &mut Vec<String>, flag: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     /// The arguments after the subcommand, which parse, or the error.
@@ -131,7 +130,7 @@ mod tests {
         let mut line = CommandLine { args, notes: Vec::new() };
         expand_config(knarr::command, &mut line).map_err(|why| why.0.replace(path, "FILE"))?;
         upstream_flags::remove_switched_off(knarr::command, &mut line.args);
-        knarr::command().try_get_matches_from(&line.args).map_err(|error| error.to_string())?;
+        knarr::check_arguments(&line.args).map_err(|error| error.to_string())?;
         Ok(line.args[2..].join(" "))
     }
 

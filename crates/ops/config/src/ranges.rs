@@ -119,7 +119,6 @@ pub fn pods(ranges: &[Cidr]) -> Result<Vec<Cidr>, Fatal> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     fn check(line: &str) -> Result<(), String> {

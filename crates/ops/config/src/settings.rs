@@ -480,7 +480,7 @@ mod tests {
     /// The arguments that a configuration file adds.
     fn added(command: &str, config: &str) -> String {
         let args = with(command, config).unwrap().args;
-        knarr::command().try_get_matches_from(&args).unwrap();
+        knarr::check_arguments(&args).unwrap();
         args[2..args.len() - 1].join(" ")
     }
 
@@ -637,7 +637,7 @@ mod tests {
     #[test]
     fn invalid_config_value_is_reported_with_its_line() {
         let completed = with("up", "\nmax-pods: many").unwrap();
-        let error = knarr::command().try_get_matches_from(&completed.args).unwrap_err();
+        let error = knarr::check_arguments(&completed.args).unwrap_err();
         assert!(completed.origin(&error).unwrap().ends_with("/c, line 2"));
     }
 

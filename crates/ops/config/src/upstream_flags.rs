@@ -199,7 +199,6 @@ pub fn remove_switched_off(root: fn() -> Command, args: &mut Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     /// The remaining arguments and the warnings, or the error.

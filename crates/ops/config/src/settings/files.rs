@@ -280,7 +280,6 @@ fn parse(bytes: &[u8]) -> Result<Node, String> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

@@ -249,7 +249,7 @@ mod tests {
         let dir = base.join("root/knarr");
         let caller = caller(base, Owner::Root);
         let completed = complete(&format!("up --data-dir={} {flags}", dir.display()), &caller)?;
-        knarr::command().try_get_matches_from(&completed.args).unwrap();
+        knarr::check_arguments(&completed.args).unwrap();
         fs::create_dir_all(knarr_os::paths::store(&dir)).unwrap();
         completed.start.unwrap().remembered.iter().for_each(|it| it.write(&dir).unwrap());
         let added = completed.args[2..].iter().take_while(|arg| !arg.starts_with("--data-dir"));
