@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn declared_name_is_accepted_only_in_its_files_and_must_be_used() {
-        let mut checker = checker("# CNI\ncore/cni/\n  ipam gw");
+        let mut checker = checker("# CNI\ncrates/network/cni-core/\n  ipam gw");
         assert_eq!(checker.check("crates/network/cni-core/a.rs", r#"a["ipam"]["type"]"#), [""; 0]);
         assert_eq!(checker.check("crates/network/cni-core/a.rs", r#"a["ipam"]["tpye"]"#).len(), 1);
         assert_eq!(checker.check("crates/network/dns-core/a.rs", r#"a["ipam"]"#).len(), 1);
