@@ -6,6 +6,7 @@ mod other_tools;
 mod rootless;
 mod zpages;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -282,6 +283,14 @@ fn configure_process(command: &Command, completed: &Completed) {
     if matches!(command, Command::Up(_) | Command::Agent(_) | Command::Kubelet(_)) {
         umask::reset();
     }
+}
+
+/// Parses a command line without running it.
+///
+/// # Errors
+/// A flag is unknown, invalid or refused.
+pub fn check_arguments(line: impl IntoIterator<Item: Into<OsString>>) -> Result<(), clap::Error> {
+    Cli::try_parse_from(line.into_iter().map(Into::<OsString>::into)).map(drop)
 }
 
 /// The whole command tree.

@@ -252,7 +252,6 @@ impl<'a> Translator<'a> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

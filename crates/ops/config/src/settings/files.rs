@@ -284,7 +284,6 @@ fn parse(bytes: &[u8]) -> Result<Node, String> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]
