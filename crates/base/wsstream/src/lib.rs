@@ -1,8 +1,8 @@
 //! WebSockets (RFC 6455) for streaming endpoints: subprotocol negotiation and frame forwarding.
 
+pub mod relay;
 pub mod spdy;
 
-use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use http::header::{
 use http::{HeaderValue, StatusCode};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio_tungstenite::WebSocketStream;
 pub use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -25,8 +25,6 @@ use tracing::debug;
 const CLOSING: Duration = Duration::from_secs(10);
 /// The buffer size of an in-process connection.
 const PAIR_BUFFER: usize = 64 << 10;
-/// The maximum bytes of a frame that are buffered at a time.
-const MAX_PIECE: u64 = 64 << 10;
 /// The largest message from a client that is expected to send none.
 const MAX_IGNORED: usize = 4 << 10;
 
@@ -177,122 +175,4 @@ pub async fn close(mut socket: Socket) {
     connection.shutdown().await.ok();
     let mut rest = tokio::io::sink();
     tokio::time::timeout(CLOSING, tokio::io::copy(connection, &mut rest)).await.ok();
-}
-
-/// Forwards frames until the stream ends, one write per frame, so that each gets its own TLS
-/// record. Clients that poll the socket for readability need this.
-///
-/// # Errors
-/// Either side is gone, or ends in the middle of a frame.
-pub async fn copy_frames(
-    from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
-) -> io::Result<()> {
-    let mut from = BufReader::new(from);
-    while let Ok(first) = from.read_u8().await {
-        let (mut frame, mut remaining) = read_frame_header(first, &mut from).await?;
-
-        // A long frame is written in pieces, the first of them with the header.
-        loop {
-            let piece = remaining.min(MAX_PIECE);
-            let read = (&mut from).take(piece).read_to_end(&mut frame).await?;
-            if (read as u64) < piece {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-
-            to.write_all(&frame).await?;
-            to.flush().await?;
-            frame.clear();
-            remaining -= piece;
-            if remaining == 0 {
-                break;
-            }
-        }
-    }
-    to.shutdown().await
-}
-
-/// Reads a frame's header after its `first` byte, up to the mask. Returns the header's bytes, and
-/// the number of bytes that remain of the frame.
-async fn read_frame_header(
-    first: u8,
-    from: &mut (impl AsyncRead + Unpin),
-) -> io::Result<(Vec<u8>, u64)> {
-    let second = from.read_u8().await?;
-    let mut header = vec![first, second];
-
-    // Lengths of 126 and 127 announce a 16-bit and a 64-bit length (RFC 6455).
-    let payload_length = match second & 0x7f {
-        126 => {
-            let length = from.read_u16().await?;
-            header.extend(length.to_be_bytes());
-            u64::from(length)
-        }
-        127 => {
-            let length = from.read_u64().await?;
-            header.extend(length.to_be_bytes());
-            length
-        }
-        length => u64::from(length),
-    };
-
-    let is_masked = second & 0x80 != 0;
-    let mask_length = if is_masked { 4 } else { 0 };
-    Ok((header, payload_length.saturating_add(mask_length)))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::pin::Pin;
-    use std::task::{Context, Poll};
-
-    use super::*;
-
-    /// Records each write separately.
-    #[derive(Default)]
-    struct Writes(Vec<Vec<u8>>);
-
-    impl AsyncWrite for Writes {
-        fn poll_write(
-            mut self: Pin<&mut Self>,
-            _: &mut Context<'_>,
-            bytes: &[u8],
-        ) -> Poll<io::Result<usize>> {
-            self.0.push(bytes.to_vec());
-            Poll::Ready(Ok(bytes.len()))
-        }
-
-        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-            Poll::Ready(Ok(()))
-        }
-
-        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-            Poll::Ready(Ok(()))
-        }
-    }
-
-    fn frame(head: &[u8], length: usize) -> Vec<u8> {
-        [head, &vec![7; length]].concat()
-    }
-
-    #[tokio::test]
-    async fn each_websocket_frame_is_written_separately() {
-        let frames = [
-            frame(&[0x82, 0], 0),
-            frame(&[0x82, 5], 5),
-            frame(&[0x82, 126, 1, 0], 256),
-            frame(&[0x82, 127, 0, 0, 0, 0, 0, 1, 0, 0], 65_536),
-            frame(&[0x88, 0x82, 1, 2, 3, 4], 2),
-        ];
-        let mut writes = Writes::default();
-        copy_frames(frames.concat().as_slice(), &mut writes).await.expect("whole frames");
-        assert!(writes.0 == frames, "{:?}", writes.0.iter().map(Vec::len).collect::<Vec<_>>());
-    }
-
-    #[tokio::test]
-    async fn truncated_websocket_frame_is_an_error() {
-        let cut = [0x82, 126, 1];
-        copy_frames(cut.as_slice(), Writes::default()).await.expect_err("half a frame");
-        copy_frames([0x82, 5, 1].as_slice(), Writes::default()).await.expect_err("half a frame");
-    }
 }

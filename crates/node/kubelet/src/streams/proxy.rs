@@ -7,7 +7,7 @@ use hyper::body::Bytes;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use knarr_http::LingeringBody;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy, sink, split};
+use knarr_wsstream::relay::{self, Protocol};
 use tokio::net::TcpStream;
 use tracing::debug;
 
@@ -24,6 +24,7 @@ pub(super) async fn proxy_stream(
     let authority = url.authority().ok_or("a URL without a host")?.as_str();
     let client = hyper::upgrade::on(&mut request);
     let is_websocket = knarr_wsstream::is_wanted(request.headers());
+    let protocol = if is_websocket { Protocol::WebSocket } else { Protocol::Spdy };
 
     let path = url.path_and_query().map_or("/", |path| path.as_str());
     let mut upstream_request = http::Request::builder().method(request.method()).uri(path);
@@ -37,7 +38,7 @@ pub(super) async fn proxy_stream(
     let mut response = knarr_http_client::send_once(stream, upstream_request).await?;
 
     if response.status() == http::StatusCode::SWITCHING_PROTOCOLS {
-        tokio::spawn(join(client, hyper::upgrade::on(&mut response), is_websocket));
+        tokio::spawn(join(client, hyper::upgrade::on(&mut response), protocol));
         return Ok(response.map(|_| Empty::new().boxed_unsync()));
     }
     let (parts, body) = response.into_parts();
@@ -46,61 +47,13 @@ pub(super) async fn proxy_stream(
 }
 
 /// Joins two connections once both are upgraded.
-async fn join(client: OnUpgrade, server: OnUpgrade, is_websocket: bool) {
-    match tokio::try_join!(client, server) {
-        Ok((client, server)) => {
-            copy_both(TokioIo::new(client), TokioIo::new(server), is_websocket).await;
-        }
-        Err(error) => debug!(%error, "failed to upgrade a connection"),
-    }
-}
-
-/// Copies both ways until the client disconnects, since not every runtime ends a session at the end
-/// of its input. External runtimes may speak SPDY here.
-async fn copy_both(
-    client: impl AsyncRead + AsyncWrite,
-    server: impl AsyncRead + AsyncWrite,
-    is_websocket: bool,
-) {
-    let (mut from_client, mut to_client) = split(client);
-    let (mut from_server, mut to_server) = split(server);
-
-    let upwards = async {
-        if copy(&mut from_client, &mut to_server).await.is_err() {
-            // A command may exit without reading its input. Discard further input until the client
-            // has received the exit status.
-            copy(&mut from_client, &mut sink()).await.ok();
-        }
-    };
-    let downwards = async {
-        if is_websocket {
-            return knarr_wsstream::copy_frames(from_server, to_client).await;
-        }
-        copy(&mut from_server, &mut to_client).await?;
-        to_client.shutdown().await
+async fn join(client: OnUpgrade, server: OnUpgrade, protocol: Protocol) {
+    let (client, server) = match tokio::try_join!(client, server) {
+        Ok(both) => both,
+        Err(error) => return debug!(%error, "failed to upgrade a connection"),
     };
 
-    tokio::select! {
-        () = upwards => {}
-        Err(error) = downwards => debug!(%error, "streaming session was interrupted"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::io::duplex;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn client_disconnect_closes_the_proxied_session() {
-        for is_websocket in [false, true] {
-            let (client, near_client) = duplex(64);
-            let (near_server, mut server) = duplex(64);
-            let copying = tokio::spawn(copy_both(near_client, near_server, is_websocket));
-            drop(client);
-            copying.await.expect("the session ends");
-            server.write_all(b"output").await.expect_err("nobody is there");
-        }
+    if let Err(error) = relay::run(protocol, TokioIo::new(client), TokioIo::new(server)).await {
+        debug!(%error, "streaming session was interrupted");
     }
 }
