@@ -1,6 +1,8 @@
 //! Starting, crashing, stopping and removing a cluster, and startup errors.
 
 use std::net::{TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::process::Command;
 
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
@@ -191,6 +193,21 @@ fn kubelet_port_in_use_is_reported_with_its_flag() {
         let _holder = TcpListener::bind("0.0.0.0:10250").unwrap();
         assert_one_sentence(machine.knarr(UP), &["10250", "--kubelet-port"]);
         assert_eq!(machine.running_containers(), 0);
+    });
+}
+
+#[test]
+fn data_plane_is_silent_if_knarr_ends_before_configuring_it() {
+    alone(|machine| {
+        let closed_socket = || OwnedFd::from(UnixStream::pair().unwrap().0);
+        for role in ["node", "gateway", "proxy"] {
+            let mut command = Command::new(knarr_e2e::binary());
+            command.args(["data-plane", role, "0,text,stderr,"]);
+            command.args((role != "proxy").then(|| machine.path("")));
+
+            let output = command.stdin(closed_socket()).stdout(closed_socket()).output().unwrap();
+            assert!(output.status.success() && output.stderr.is_empty(), "{role}: {output:?}");
+        }
     });
 }
 

@@ -59,3 +59,9 @@ pub async fn within<T>(seconds: u32, work: impl Future<Output = io::Result<T>>) 
     }
     Err(io::Error::new(io::ErrorKind::TimedOut, format!("no response in {seconds} s")))
 }
+
+/// Whether an error of a [`Channel`] means that its other end was closed.
+pub fn is_peer_gone(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
+}

@@ -136,5 +136,9 @@ fn run(name: &CStr, log: &str, role: impl Future<Output = io::Result<()>>) -> Re
 
     // A write to a stalled disk, or a name lookup, must not hold the exit back.
     runtime.shutdown_background();
-    Ok(result?)
+    match result {
+        // The process that started this one has ended, and reports its own reason.
+        Err(error) if knarr_handover::is_peer_gone(&error) => Ok(()),
+        result => Ok(result?),
+    }
 }
