@@ -71,7 +71,8 @@ pub fn is_in_use_without_key(node: &Value) -> bool {
     recorded(node).is_none() && (is_ready || version.contains("+knarr"))
 }
 
-/// The error for a name that is taken, with the remedies.
+/// The error for a name that is taken, with the remedies. Do not reword it: nodes of other
+/// releases recognize the refusal by this text.
 pub fn name_taken(name: &str) -> String {
     format!(
         "the node name {name:?} belongs to another machine: choose another --node-name or, if this \

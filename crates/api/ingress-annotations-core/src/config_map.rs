@@ -10,6 +10,8 @@ use knarr_json_core::Value;
 /// The ConfigMap's name in ingress-nginx's manifests and Helm chart.
 pub const CONFIG_MAP: &str = "ingress-nginx-controller";
 
+const FORWARDING_KEYS: &str = "use-forwarded-headers enable-real-ip";
+
 /// Keys, and the remedy if one is set.
 const PROTECTIONS: [(&str, &str); 12] = [
     (
@@ -29,10 +31,7 @@ const PROTECTIONS: [(&str, &str); 12] = [
     ("force-ssl-redirect", "add the annotation force-ssl-redirect to each Ingress"),
     ("proxy-body-size", "add the annotation proxy-body-size to each Ingress"),
     ("add-headers", "add the annotation custom-headers to each Ingress"),
-    (
-        "use-forwarded-headers enable-real-ip",
-        "set --trusted-proxies, or source lists and limits see the proxy's address",
-    ),
+    (FORWARDING_KEYS, "set --trusted-proxies, or source lists and limits see the proxy's address"),
     ("use-proxy-protocol", "set --gateway-proxy-protocol to the addresses of the load balancer"),
     (
         "enable-modsecurity enable-owasp-modsecurity-crs modsecurity-snippet block-user-agents \
@@ -49,6 +48,30 @@ const PROTECTIONS: [(&str, &str); 12] = [
     ),
 ];
 
+/// A setting of the ConfigMap that the gateway ignores.
+#[derive(Clone, Copy, Debug)]
+pub struct UnhonouredSetting {
+    key: &'static str,
+    remedy: &'static str,
+}
+
+impl UnhonouredSetting {
+    /// The warning, with the remedy.
+    pub fn message(&self) -> String {
+        format!("knarr ignores {} in ingress-nginx's ConfigMap: {}", self.key, self.remedy)
+    }
+
+    /// Whether it weakens HSTS, so that ignoring it loses no protection.
+    pub fn limits_hsts(&self) -> bool {
+        self.key.starts_with("hsts")
+    }
+
+    /// Whether `--trusted-proxies` replaces it.
+    pub fn needs_trusted_proxies(&self) -> bool {
+        FORWARDING_KEYS.split(' ').any(|key| key == self.key)
+    }
+}
+
 fn is_of_ingress_nginx(metadata: &Value) -> bool {
     let name = metadata["name"].as_str().unwrap_or_default();
     let label = metadata["labels"]["app.kubernetes.io/name"].as_str().unwrap_or_default();
@@ -57,8 +80,8 @@ fn is_of_ingress_nginx(metadata: &Value) -> bool {
         || label.ends_with("ingress-nginx")
 }
 
-/// A message with the remedy for each such setting; none for any other ConfigMap.
-pub fn unhonoured_settings(config_map: &Value) -> Vec<String> {
+/// The ignored settings of ingress-nginx's ConfigMap; none for any other ConfigMap.
+pub fn unhonoured_settings(config_map: &Value) -> Vec<UnhonouredSetting> {
     if !is_of_ingress_nginx(&config_map["metadata"]) {
         return Vec::new();
     }
@@ -67,11 +90,11 @@ pub fn unhonoured_settings(config_map: &Value) -> Vec<String> {
         let value = config_map["data"][*key].as_str().unwrap_or_default().trim();
         is_unhonoured(key, value)
     };
-    let messages = PROTECTIONS.iter().flat_map(|(keys, remedy)| {
+    let settings = PROTECTIONS.into_iter().flat_map(|(keys, remedy)| {
         let keys = keys.split(' ').filter(is_set);
-        keys.map(move |key| format!("knarr ignores {key} in ingress-nginx's ConfigMap: {remedy}"))
+        keys.map(move |key| UnhonouredSetting { key, remedy })
     });
-    messages.collect()
+    settings.collect()
 }
 
 fn is_unhonoured(key: &str, value: &str) -> bool {

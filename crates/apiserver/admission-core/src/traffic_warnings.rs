@@ -60,7 +60,11 @@ fn ingress_class(ctx: &Context, name: &str) -> Option<Value> {
 
 fn nginx_config_map(ctx: &Context, config_map: &Value) -> Vec<String> {
     let is_replaced = ingress_class(ctx, "nginx").is_some_and(|class| is_served(&class));
-    if is_replaced { unhonoured_settings(config_map) } else { Vec::new() }
+    if is_replaced {
+        unhonoured_settings(config_map).iter().map(|setting| setting.message()).collect()
+    } else {
+        Vec::new()
+    }
 }
 
 fn service(ctx: &Context, service: &Value) -> Vec<String> {

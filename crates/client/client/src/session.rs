@@ -64,7 +64,7 @@ impl<T> Session<T> {
         let credentials = self.authenticator.current().await?;
         if let Some(text) = &credentials.authorization {
             let invalid =
-                |_| CredentialError::Invalid("the token is not a valid header value".to_owned());
+                |_| CredentialError::Unusable("the token is not a valid header value".to_owned());
             headers.insert(AUTHORIZATION, HeaderValue::from_str(text).map_err(invalid)?);
         }
         for (name, value) in &self.impersonation {
@@ -81,7 +81,7 @@ impl<T> Session<T> {
         {
             let config = Kubeconfig { client: client.cloned(), ..Kubeconfig::clone(config) };
             let failed = |error: PkiError| {
-                CredentialError::Invalid(format!("failed parsing client key/certificate: {error}"))
+                CredentialError::Unusable(format!("failed parsing client key/certificate: {error}"))
             };
             *current = (Arc::new(connect(&config).map_err(failed)?), config.client);
         }

@@ -13,6 +13,9 @@ pub enum Error {
     /// The selected cluster, user or context breaks these rules. kubectl prints them as a list.
     #[error("invalid configuration: {}", aggregate(.0))]
     Invalid(Vec<String>),
+    /// The selected context does not exist, and no other rule is broken. Holds the message.
+    #[error("invalid configuration: {0}")]
+    MissingContext(String),
     /// A file cannot be read or parsed, or a name or value is wrong.
     #[error("{0}")]
     Other(String),
@@ -32,15 +35,18 @@ pub enum CredentialError {
     Config(String),
     /// The plugin ran and failed, as when its identity provider is unreachable.
     Failed(String),
-    /// The plugin's output, the token or the certificate is malformed.
+    /// The plugin's output is malformed.
     Invalid(String),
+    /// The token or the certificate was obtained, but cannot be used in a request.
+    Unusable(String),
 }
 
 impl CredentialError {
     /// Prefixes the message with the operation that failed.
     #[must_use]
     pub fn context(mut self, operation: &str) -> Self {
-        let (Self::Config(why) | Self::Failed(why) | Self::Invalid(why)) = &mut self;
+        let (Self::Config(why) | Self::Failed(why) | Self::Invalid(why) | Self::Unusable(why)) =
+            &mut self;
         *why = alloc::format!("{operation}: {why}");
         self
     }

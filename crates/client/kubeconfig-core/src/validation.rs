@@ -27,7 +27,11 @@ pub(crate) fn validate(host: &dyn Host, selection: &Selection) -> Result<(), Err
         validator.problems.push("cluster has no server defined".into());
     }
 
-    if validator.problems.is_empty() { Ok(()) } else { Err(Error::Invalid(validator.problems)) }
+    match validator.problems.len() {
+        0 => Ok(()),
+        1 if missing_context.is_some() => Err(Error::MissingContext(validator.problems.remove(0))),
+        _ => Err(Error::Invalid(validator.problems)),
+    }
 }
 
 struct Validator<'a> {

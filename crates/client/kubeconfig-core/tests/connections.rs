@@ -107,8 +107,8 @@ fn run(host: &MemoryHost, plugin: &Plugin) -> Result<Option<String>, CredentialE
 
 fn as_kubectl_prints(error: Error) -> String {
     match error {
+        Error::MissingContext(problem) => format!("Error in configuration: {problem}"),
         Error::Invalid(problems) => match problems.as_slice() {
-            [only] if only.starts_with("context was") => format!("Error in configuration: {only}"),
             [only] => format!("error: {only}"),
             several => format!("Error in configuration:\n* {}", several.join("\n* ")),
         },

@@ -42,6 +42,7 @@ impl Problem {
             Self::NotRead => html! {},
             Self::Explained(markup) => markup,
             Self::Forbidden(message) => {
+                // The server may be upstream's, whose Status has the scope only in its message.
                 let is_wide = at.namespace().is_empty() && message.contains("at the cluster scope");
                 let body = html! {
                     p { (message) }

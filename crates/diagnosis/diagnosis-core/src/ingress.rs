@@ -126,6 +126,7 @@ fn summarize(
 /// detect. The Event applies until the Ingress gets an address.
 fn gateway_refusal<'a>(ingress: &Object<'_>, cluster: &'a Snapshot) -> Option<&'a str> {
     let why = events::newest(ingress, &["NotServed"], cluster)?.strip_prefix("Not served: ")?;
+    // An Event has no field for the cause besides its message.
     let is_unchecked = why.starts_with("auth-url: ") || why.starts_with("router.middlewares: ");
     (is_unchecked && !has_address(ingress)).then_some(why)
 }
@@ -165,8 +166,8 @@ fn lost_protections(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let settings = maps.flat_map(|map| unhonoured_settings(map.tree));
     // The gateway's HSTS policy is the stricter one.
     settings
-        .filter(|message| !message.contains("hsts"))
-        .map(|it| Finding::new(Code::SettingIgnored, it))
+        .filter(|setting| !setting.limits_hsts())
+        .map(|setting| Finding::new(Code::SettingIgnored, setting.message()))
         .collect()
 }
 

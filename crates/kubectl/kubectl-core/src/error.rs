@@ -20,16 +20,17 @@ existing, complete config file:
 
 To view or setup config directly use the 'config' command.";
 
-/// Parts of the causes of [`Error::Connection`] that a retry does not remove: a failed credential
-/// plugin, a certificate that either side rejects, and a server without TLS.
-const PERMANENT_CAUSES: [&str; 6] = [
-    "getting credentials",
-    "invalid peer certificate",
-    "alert: BadCertificate",
-    "alert: Certificate",
-    "alert: UnknownCA",
-    "received corrupt message",
-];
+/// Why a request got no response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectionErrorKind {
+    /// Nothing listens on the port.
+    Refused,
+    /// A retry does not help: the credential plugin failed, either side rejected a certificate, or
+    /// the server does not use TLS.
+    Permanent,
+    /// Any other cause, such as a timeout.
+    Other,
+}
 
 /// The result of a step of a command.
 pub type Result<T> = core::result::Result<T, Error>;
@@ -51,7 +52,13 @@ pub enum Error {
         host: String,
         /// The cause.
         cause: String,
+        /// Decides the message, and whether to retry.
+        kind: ConnectionErrorKind,
     },
+    /// A response broke off or timed out. Printed like `Message`.
+    Interrupted(String),
+    /// An exec or attach session ended without a status.
+    SessionLost,
     /// At least two errors, none of which is itself `Many`.
     Many(Vec<Error>),
     /// Another exit code than 1, or no output.
@@ -64,11 +71,6 @@ pub enum Error {
 }
 
 impl Error {
-    /// The start of the message for a response body that broke off.
-    pub const BROKEN_RESPONSE: &str = "failed to read the response";
-    /// The message for a request that ran out of time.
-    pub const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
-
     /// Fails with `message` if `is_wrong`.
     pub fn when(is_wrong: bool, message: &str) -> Result<()> {
         if is_wrong { Err(message.into()) } else { Ok(()) }
@@ -112,10 +114,8 @@ impl Error {
     /// Whether the network failed before the end of the response.
     pub fn is_network_failure(&self) -> bool {
         match self {
-            Self::Connection { cause, .. } => !PERMANENT_CAUSES.iter().any(|it| cause.contains(it)),
-            Self::Message(text) => {
-                text.starts_with(Self::BROKEN_RESPONSE) || text == Self::DEADLINE_EXCEEDED
-            }
+            Self::Connection { kind, .. } => *kind != ConnectionErrorKind::Permanent,
+            Self::Interrupted(_) => true,
             _ => false,
         }
     }
@@ -138,7 +138,11 @@ impl Error {
     /// The message alone, for use inside another.
     pub fn text(&self) -> String {
         match self {
-            Self::Message(text) | Self::Verbatim(text) | Self::NoMatch(text) => text.clone(),
+            Self::Message(text)
+            | Self::Verbatim(text)
+            | Self::NoMatch(text)
+            | Self::Interrupted(text) => text.clone(),
+            Self::SessionLost => "lost connection to the container".into(),
             Self::Connection { cause: text, .. } | Self::Exit { message: text, .. } => text.clone(),
             Self::Server(error) => error.message.clone(),
             Self::Many(errors) => {
@@ -203,10 +207,8 @@ impl From<ConfigError> for Error {
         match error {
             ConfigError::Empty => NO_CONFIGURATION.into(),
             ConfigError::Other(message) => message.into(),
+            ConfigError::MissingContext(problem) => Self::Verbatim(format!("{PREFIX} {problem}")),
             ConfigError::Invalid(problems) => match problems.as_slice() {
-                [only] if only.starts_with("context was not found") => {
-                    Self::Verbatim(format!("{PREFIX} {only}"))
-                }
                 [only] => only.as_str().into(),
                 several => Self::Verbatim(format!("{PREFIX} \n* {}", several.join("\n* "))),
             },
@@ -217,12 +219,13 @@ impl From<ConfigError> for Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Message(text) | Self::NoMatch(text) => {
+            Self::SessionLost => write!(f, "error: {}", self.text()),
+            Self::Message(text) | Self::NoMatch(text) | Self::Interrupted(text) => {
                 write!(f, "error: {}", text.strip_prefix("error: ").unwrap_or(text))
             }
             Self::Verbatim(text) | Self::Exit { message: text, .. } => f.write_str(text),
             Self::Server(error) => error.fmt(f),
-            Self::Connection { host, cause } if cause.contains("connection refused") => write!(
+            Self::Connection { host, kind: ConnectionErrorKind::Refused, .. } => write!(
                 f,
                 "The connection to the server {host} was refused - did you specify the right \
                  host or port?"

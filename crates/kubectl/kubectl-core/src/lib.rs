@@ -36,5 +36,5 @@ mod syntax;
 pub mod tree;
 pub mod wait;
 
-pub use error::{Error, Result};
+pub use error::{ConnectionErrorKind, Error, Result};
 pub use server_error::ServerError;

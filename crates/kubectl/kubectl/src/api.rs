@@ -18,12 +18,12 @@ use knarr_client::{Session, http_options};
 use knarr_http_client::{Connector, Options, Pool};
 use knarr_json_core::Value;
 use knarr_kubeconfig::Kubeconfig;
-use knarr_kubectl_core::{Error, Result, ServerError, go_json};
+use knarr_kubectl_core::{ConnectionErrorKind, Error, Result, ServerError, go_json};
 use knarr_os::sync::lock;
 use knarr_pki::PkiError;
 use tokio::runtime::Runtime;
 
-use crate::{console, files, watch};
+use crate::{connection_error, console, files, watch};
 
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -270,7 +270,13 @@ impl Api {
         }
 
         let start = Instant::now();
-        let response = block_until(request.deadline, self.forward(built)).flatten();
+        let response = block_until(request.deadline, self.forward(built)).unwrap_or_else(|cause| {
+            Err(Error::Connection {
+                host: self.host.clone(),
+                cause,
+                kind: ConnectionErrorKind::Other,
+            })
+        });
         self.log(6, || {
             let status = response.as_ref().map(|it| it.status().to_string()).unwrap_or_default();
             // From `-v=7` on, the request is logged on a line of its own.
@@ -282,14 +288,14 @@ impl Api {
             format!("\"Response\"{request} status={status:?} milliseconds={time}")
         });
 
-        response.map_err(|cause| Error::Connection { host: self.host.clone(), cause })
+        response
     }
 
     /// Sends a request with an absolute URL once, with the credentials.
     pub(crate) async fn forward(
         &self,
         mut request: http::Request<Full<Bytes>>,
-    ) -> std::result::Result<Response, String> {
+    ) -> Result<Response> {
         if let Ok(agent) = self.agent.parse() {
             request.headers_mut().entry(header::USER_AGENT).or_insert(agent);
         }
@@ -297,14 +303,18 @@ impl Api {
         // A client of `kubectl proxy` that sends a token acts as that token's user.
         let client_authorization = request.headers().get(header::AUTHORIZATION).cloned();
         let authorized = self.session.authorize(request.headers_mut()).await;
-        let (pools, credentials) = authorized.map_err(|error| error.to_string())?;
+        let (pools, credentials) =
+            authorized.map_err(|error| connection_error::from_credentials(&self.host, &error))?;
         if let Some(client_authorization) = &client_authorization {
             request.headers_mut().insert(header::AUTHORIZATION, client_authorization.clone());
         }
 
         let is_long_running = request.extensions().get::<LongRunning>().is_some();
         let pool = if is_long_running { &pools.long_running } else { &pools.http1 };
-        let response = pool.request(request).await.map_err(|error| root_cause(&error))?;
+        let response = pool
+            .request(request)
+            .await
+            .map_err(|error| connection_error::from_transport(&self.host, &error))?;
         if response.status() == StatusCode::UNAUTHORIZED && client_authorization.is_none() {
             credentials.reject();
         }
@@ -378,7 +388,7 @@ fn block_until<T>(
 ) -> std::result::Result<T, String> {
     let Some(deadline) = deadline else { return Ok(RUNTIME.block_on(work)) };
     let limited = RUNTIME.block_on(async { tokio::time::timeout_at(deadline.into(), work).await });
-    limited.map_err(|_| Error::DEADLINE_EXCEEDED.to_owned())
+    limited.map_err(|_| "context deadline exceeded".to_owned())
 }
 
 pub(crate) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
@@ -407,9 +417,11 @@ impl Body {
 
     /// The next bytes; `None` at the end.
     pub(crate) fn chunk(&mut self) -> Result<Option<Bytes>> {
-        let frame = block_until(self.deadline, self.incoming.frame())?.transpose();
         let frame =
-            frame.map_err(|error| format!("{}: {}", Error::BROKEN_RESPONSE, root_cause(&error)))?;
+            block_until(self.deadline, self.incoming.frame()).map_err(Error::Interrupted)?;
+        let frame = frame.transpose().map_err(|error| {
+            Error::Interrupted(format!("failed to read the response: {}", root_cause(&error)))
+        })?;
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 

@@ -10,11 +10,12 @@ use hyper::body::Incoming;
 use knarr_gostd_core::{percent, url};
 use knarr_http_client::{Connector, Options, Proxy};
 use knarr_kubeconfig::Kubeconfig;
-use knarr_kubectl_core::{Error, Result};
+use knarr_kubectl_core::Result;
 use knarr_kustomize_core::limits::MAX_FILE_BYTES;
 use knarr_pki::Trust;
 
 use crate::api::{self, Body, CONNECT_TIMEOUT, RUNTIME};
+use crate::connection_error;
 
 /// Go's redirect limit.
 const MAX_REDIRECTS: usize = 10;
@@ -78,10 +79,7 @@ fn get(url: &str) -> Result<Response<Incoming>> {
     let options = Options { connect_timeout: Some(CONNECT_TIMEOUT), proxy, ..Options::default() };
     let response =
         RUNTIME.block_on(async { Connector::new(tls, options).into_pool().request(request).await });
-    response.map_err(|error| Error::Connection {
-        host: host.to_owned(),
-        cause: api::root_cause(&error),
-    })
+    response.map_err(|error| connection_error::from_transport(host, &error))
 }
 
 /// The proxy that the environment selects for a URL.

@@ -10,6 +10,7 @@
 mod api;
 mod archive;
 mod commands;
+mod connection_error;
 mod console;
 mod context;
 mod discovery;

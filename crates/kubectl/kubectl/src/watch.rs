@@ -197,10 +197,13 @@ pub(crate) fn timeout_message(target: &Target<'_>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use knarr_kubeconfig::CredentialError;
+
     use super::*;
+    use crate::connection_error::{from_credentials, from_transport};
 
     fn connection(cause: &str) -> Error {
-        Error::Connection { host: "server".to_owned(), cause: cause.to_owned() }
+        from_transport("server", &std::io::Error::other(cause))
     }
 
     #[test]
@@ -220,14 +223,15 @@ mod tests {
 
     #[test]
     fn certificate_credential_and_decoding_errors_are_final() {
+        let missing_plugin = CredentialError::Config("exec: executable p not found".into());
         for (error, is_final) in [
             (connection("invalid peer certificate: UnknownIssuer"), true),
             (connection("received fatal alert: CertificateExpired"), true),
-            (connection("getting credentials: exec: executable p not found"), true),
+            (from_credentials("server", &missing_plugin), true),
             (api::parse(b"<html>").unwrap_err(), true),
             (connection("TLS handshake timeout"), false),
-            (Error::from("failed to read the response: connection reset by peer"), false),
-            (Error::from(Error::DEADLINE_EXCEEDED), false),
+            (Error::Interrupted("connection reset by peer".into()), false),
+            (Error::Interrupted("context deadline exceeded".into()), false),
         ] {
             let outcome = Outage::default().record(error.clone(), Instant::now());
             assert_eq!(outcome.is_err(), is_final, "{error}");

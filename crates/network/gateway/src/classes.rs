@@ -37,7 +37,9 @@ async fn warn_of_config_maps(client: &Client) {
     let list = list.inspect_err(|error| warn!(%error, "failed to list ingress-nginx's ConfigMaps"));
     for map in list.unwrap_or_default()["items"].as_array().into_iter().flatten() {
         let [namespace, name] = ["namespace", "name"].map(|key| map["metadata"][key].as_str());
-        unhonoured_settings(map).iter().for_each(|message| warn!(namespace, name, "{message}"));
+        for setting in unhonoured_settings(map) {
+            warn!(namespace, name, "{}", setting.message());
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use crate::NODES;
 
 /// Whether a request failed because the Node is bound to another machine.
 pub fn is_name_taken(error: &ClientError, node: &str) -> bool {
+    // Released servers send no field for this refusal, so its text is part of the protocol.
     matches!(error, ClientError::Refused(it) if it.message.ends_with(&node_key::name_taken(node)))
 }
 

@@ -94,9 +94,13 @@ pub(super) fn explain(cx: &Context<'_>) -> Result<()> {
     ])?;
 
     let argument = flags.args[0].trim_end_matches('.');
+    let mut is_known_type = false;
     let resolved = cx.resolve(|mapper, warnings| {
         let (kind, rest) = argument.split_once('.').unwrap_or((argument, ""));
-        let resource = mapper.by_argument(kind, warnings)?;
+        let found = mapper.by_argument(kind, warnings);
+        is_known_type = found.is_ok();
+
+        let resource = found?;
         let plural = &resource.plural;
         let mut versions = mapper.resources().iter().filter(|it| it.plural == *plural);
 
@@ -117,7 +121,7 @@ pub(super) fn explain(cx: &Context<'_>) -> Result<()> {
         Ok(grouped.unwrap_or((resource, rest)))
     });
     let (resource, fields) = resolved.map_err(|error| match error {
-        Error::NoMatch(text) if text.starts_with("the server") => Error::Verbatim(text),
+        Error::NoMatch(text) if !is_known_type => Error::Verbatim(text),
         other => other,
     })?;
 

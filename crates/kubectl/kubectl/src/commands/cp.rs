@@ -14,7 +14,7 @@ use crate::archive::{extract, is_empty_contents, pack};
 use crate::console;
 use crate::context::Context;
 use crate::files::failed;
-use crate::streams::remote_command::{LOST, Mode, Process};
+use crate::streams::remote_command::{Mode, Process};
 
 struct Container<'a> {
     cx: &'a Context<'a>,
@@ -171,7 +171,6 @@ impl Read for Download<'_> {
 }
 
 fn is_transient(error: &Error) -> bool {
-    matches!(error, Error::Connection { .. })
+    matches!(error, Error::Connection { .. } | Error::SessionLost)
         || matches!(error.status_code(), Some(502..=504))
-        || error.text() == LOST
 }

@@ -77,7 +77,7 @@ fn drain_nodes(writer: &Writer<'_>, output: &mut Output<'_>, nodes: Vec<Info<'_>
                 ));
                 pending += &format!("\n {name}");
                 errors.push(match error {
-                    Error::Message(text) => Error::Verbatim(text),
+                    Error::Message(text) | Error::Interrupted(text) => Error::Verbatim(text),
                     other => other,
                 });
             }

@@ -183,7 +183,8 @@ impl Proxy {
         }
 
         let body = body.collect().await.map_err(|error| error.to_string())?.to_bytes();
-        let mut response = self.api.forward(Request::from_parts(head, Full::new(body))).await?;
+        let forwarded = self.api.forward(Request::from_parts(head, Full::new(body))).await;
+        let mut response = forwarded.map_err(|error| error.text())?;
 
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let server = hyper::upgrade::on(&mut response);

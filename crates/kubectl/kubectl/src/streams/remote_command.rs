@@ -25,9 +25,6 @@ const MAX_LAST_ERRORS: usize = 16 << 10;
 /// Twelve pings without a pong; upstream's limit.
 const MAX_SILENCE: Duration = Duration::from_secs(61);
 
-/// The error of a session that ends without a status.
-pub(crate) const LOST: &str = "lost connection to the container";
-
 /// The input that the container gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
@@ -164,7 +161,9 @@ impl Process {
             sink(&bytes);
         }
 
-        Error::when(self.status.is_empty(), LOST)?;
+        if self.status.is_empty() {
+            return Err(Error::SessionLost);
+        }
         let status: Value = serde_json::from_slice(&self.status)
             .map_err(|_| String::from_utf8_lossy(&self.status).into_owned())?;
 

@@ -42,15 +42,16 @@ fn of_object<C>(
     }
 
     let has_proxies = !settings.config.trusted_proxies.is_empty();
-    for message in unhonoured_settings(object) {
-        let is_remedied = has_proxies && message.contains("--trusted-proxies");
+    for setting in unhonoured_settings(object) {
+        let is_remedied = has_proxies && setting.needs_trusted_proxies();
         if is_remedied {
             continue;
         }
 
+        let message = setting.message();
         let (effect, message) = if !replaces_nginx {
             (Effect::Warning, format!("with --ingress-classes nginx, {message}"))
-        } else if message.contains("hsts") {
+        } else if setting.limits_hsts() {
             (Effect::Warning, message)
         } else {
             (Effect::LosesProtection, message)
