@@ -79,6 +79,7 @@ pub struct Decoder<'a> {
 
 /// The error of a [`Decoder`].
 #[derive(Debug, thiserror::Error)]
+#[error("{}{message}", .at.map(|at| alloc::format!("{at}: ")).unwrap_or_default())]
 pub struct DecodeError {
     /// The position of the innermost node that the error propagates through.
     at: Option<Position>,
@@ -89,15 +90,6 @@ pub struct DecodeError {
 impl DecodeError {
     fn at(self, node: &Node) -> Self {
         Self { at: self.at.or(Some(node.at)), ..self }
-    }
-}
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.at {
-            Some(at) => write!(f, "{at}: {}", self.message),
-            None => f.write_str(&self.message),
-        }
     }
 }
 

@@ -4,7 +4,6 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use core::fmt;
 
 use crate::path;
 
@@ -54,13 +53,16 @@ pub enum FileKind {
 }
 
 /// A read error. It displays as Go's text for the error number.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
     /// `ENOENT`.
+    #[error("no such file or directory")]
     NotFound,
     /// `EISDIR`.
+    #[error("is a directory")]
     IsDirectory,
     /// Another error, such as `permission denied`.
+    #[error("{0}")]
     Other(String),
 }
 
@@ -69,16 +71,6 @@ impl FileError {
     pub fn reading(&self, path: &str) -> String {
         let operation = if *self == Self::IsDirectory { "read" } else { "open" };
         format!("{operation} {path}: {self}")
-    }
-}
-
-impl fmt::Display for FileError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NotFound => "no such file or directory",
-            Self::IsDirectory => "is a directory",
-            Self::Other(text) => text,
-        })
     }
 }
 

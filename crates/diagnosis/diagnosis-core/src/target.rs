@@ -44,23 +44,19 @@ pub struct Target {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TargetError {
     /// The arguments are not `KIND/NAME`.
+    #[error("expected KIND/NAME or KIND NAME, such as pod/web")]
     Form,
     /// The kind does not exist, or is not known yet: see [`Snapshot::take_missing`].
+    #[error(fmt = write_unknown_kind)]
     Kind(String),
 }
 
-impl fmt::Display for TargetError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Form => f.write_str("expected KIND/NAME or KIND NAME, such as pod/web"),
-            Self::Kind(word) => {
-                write!(f, "the server doesn't have a resource type {word:?}")?;
-                let catalog = Catalog::builtin();
-                let near = nearest(word, catalog.kinds().map(|kind| kind.singular.as_str()));
-                near.map_or(Ok(()), |near| write!(f, "; did you mean {near}?"))
-            }
-        }
-    }
+fn write_unknown_kind(word: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    write!(f, "the server doesn't have a resource type {word:?}")?;
+
+    let catalog = Catalog::builtin();
+    let near = nearest(word, catalog.kinds().map(|kind| kind.singular.as_str()));
+    near.map_or(Ok(()), |near| write!(f, "; did you mean {near}?"))
 }
 
 impl Target {

@@ -5,7 +5,6 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use core::fmt;
 
 use knarr_json_core::{Map, Value, json};
 use serde::de::DeserializeOwned;
@@ -18,7 +17,8 @@ pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 const NEWEST: &str = "1.1.0";
 
 /// A CNI error result.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize, thiserror::Error)]
+#[error("{msg}{}{details}", if self.details.is_empty() { "" } else { "; " })]
 pub struct Failure {
     /// The CNI error code; 999 is for plugin-specific errors.
     pub code: u32,
@@ -52,15 +52,6 @@ impl Failure {
 impl<T: Into<String>> From<T> for Failure {
     fn from(why: T) -> Self {
         Self::new(Self::INTERNAL, why)
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &*self.details {
-            "" => f.write_str(&self.msg),
-            details => write!(f, "{}; {details}", self.msg),
-        }
     }
 }
 

@@ -21,7 +21,6 @@ mod stats;
 mod watcher;
 
 use std::convert::Infallible;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -112,38 +111,29 @@ pub enum HollowError {
 }
 
 /// Why one node failed to start.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Its key or certificate could not be created.
+    #[error("failed to create its certificate: {0}")]
     Pki(PkiError),
     /// The API server refused this operation.
+    #[error("failed to {0}: {1}")]
     Api(&'static str, Box<ClientError>),
     /// Its CertificateSigningRequest was denied, failed or was not signed in time.
+    #[error("its certificate request was not signed: {0}")]
     NotSigned(String),
     /// A Node of that name exists and is not hollow.
+    #[error("a Node of that name exists and is not hollow; set --name-prefix")]
     NameTaken,
     /// The cluster assigned it no Pod CIDR.
+    #[error(
+        "the cluster assigned it no Pod CIDR; enlarge the cluster's --cluster-cidr, or set \
+         --pod-ip-range"
+    )]
     NoPodCidr,
     /// Its requests kept failing; holds the last error.
+    #[error("timed out; the last error was: {0}")]
     Timeout(String),
-}
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Pki(error) => write!(f, "failed to create its certificate: {error}"),
-            Self::Api(operation, error) => write!(f, "failed to {operation}: {error}"),
-            Self::NotSigned(cause) => write!(f, "its certificate request was not signed: {cause}"),
-            Self::NameTaken => {
-                f.write_str("a Node of that name exists and is not hollow; set --name-prefix")
-            }
-            Self::NoPodCidr => f.write_str(
-                "the cluster assigned it no Pod CIDR; enlarge the cluster's --cluster-cidr, or \
-                 set --pod-ip-range",
-            ),
-            Self::Timeout(error) => write!(f, "timed out; the last error was: {error}"),
-        }
-    }
 }
 
 /// State shared by all nodes of the process.

@@ -196,41 +196,40 @@ impl NodeConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     /// The kubelet's own state cannot be read.
+    #[error("the node's state: {0}")]
     State(std::io::Error),
     /// The container runtime does not answer.
+    #[error("container runtime error: {0}")]
     Runtime(CriError),
     /// The reservations exceed the node's capacity.
+    #[error("no allocatable resources are left for Pods: {0}")]
     Allocatable(ConfigError),
     /// The limits of a reserved cgroup cannot be enforced.
+    #[error("failed to set the limits of cgroup {0}: {1}")]
     Reserved(String, std::io::Error),
     /// The node's CPUs or memory cannot be allocated as configured.
+    #[error("{0}")]
     Containers(ConfigError),
     /// The Node is bound to another machine.
+    #[error("failed to register the node: {0}")]
     Api(ClientError),
     /// The node's own server cannot listen.
+    #[error(fmt = write_listen_error)]
     Listen(u16, std::io::Error),
 }
 
-impl fmt::Display for AgentError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::State(error) => write!(f, "the node's state: {error}"),
-            Self::Runtime(error) => write!(f, "container runtime error: {error}"),
-            Self::Allocatable(cause) => {
-                write!(f, "no allocatable resources are left for Pods: {cause}")
-            }
-            Self::Reserved(group, error) => {
-                write!(f, "failed to set the limits of cgroup {group}: {error}")
-            }
-            Self::Containers(cause) => f.write_str(&cause.message),
-            Self::Api(error) => write!(f, "failed to register the node: {error}"),
-            Self::Listen(port, error) if error.kind() == std::io::ErrorKind::AddrInUse => write!(
-                f,
-                "kubelet port {port} is in use by another process: stop it, or set another \
-                 --kubelet-port"
-            ),
-            Self::Listen(port, error) => write!(f, "the node's port {port}: {error}"),
-        }
+fn write_listen_error(
+    port: &u16,
+    error: &std::io::Error,
+    f: &mut fmt::Formatter<'_>,
+) -> fmt::Result {
+    match error.kind() {
+        std::io::ErrorKind::AddrInUse => write!(
+            f,
+            "kubelet port {port} is in use by another process: stop it, or set another \
+             --kubelet-port"
+        ),
+        _ => write!(f, "the node's port {port}: {error}"),
     }
 }
 

@@ -2,7 +2,6 @@
 
 use alloc::format;
 use alloc::string::String;
-use core::fmt;
 
 use knarr_json_core::Value;
 
@@ -45,19 +44,14 @@ pub fn call_path(node: &str, driver: &str, method: &str) -> String {
 }
 
 /// A failed CSI call.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// It is displayed as in upstream's Events.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("rpc error: code = {} desc = {message}", self.name())]
 pub struct CallError {
     /// gRPC's number.
     pub code: i64,
     /// The driver's error message.
     pub message: String,
-}
-
-/// As upstream's Events show it.
-impl fmt::Display for CallError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "rpc error: code = {} desc = {}", self.name(), self.message)
-    }
 }
 
 impl CallError {

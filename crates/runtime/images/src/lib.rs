@@ -76,14 +76,19 @@ impl Default for Limits {
 #[non_exhaustive]
 pub enum Error {
     /// No image of that name or id.
+    #[error("no image {0:?}")]
     NotFound(String),
     /// An invalid image reference.
+    #[error("{0:?}: {1}")]
     Reference(String, ReferenceError),
     /// The archive is broken, hostile, or not an image for this machine; the text says how.
+    #[error("bad image archive: {0}")]
     Archive(String),
     /// A name cannot be given to an image; the text says why.
+    #[error("{0}")]
     Name(String),
     /// A pull from a registry failed.
+    #[error("failed to pull and unpack image {image:?}: {}: {why}", failed_step(.step, .image))]
     Pull {
         /// The reference in full.
         image: String,
@@ -93,26 +98,14 @@ pub enum Error {
         why: RegistryError,
     },
     /// An I/O error.
+    #[error("{0}: {1}")]
     Io(String, io::Error),
 }
 
-impl std::fmt::Display for Error {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Error::NotFound(name) => write!(f, "no image {name:?}"),
-            Error::Reference(name, cause) => write!(f, "{name:?}: {cause}"),
-            Error::Archive(cause) => write!(f, "bad image archive: {cause}"),
-            Error::Name(cause) => f.write_str(cause),
-            Error::Pull { image, step: "resolve", why: cause } => write!(
-                f,
-                "failed to pull and unpack image {image:?}: failed to resolve reference \
-                 {image:?}: {cause}"
-            ),
-            Error::Pull { image, step, why: cause } => {
-                write!(f, "failed to pull and unpack image {image:?}: failed to {step}: {cause}")
-            }
-            Error::Io(what, error) => write!(f, "{what}: {error}"),
-        }
+fn failed_step(step: &str, image: &str) -> String {
+    match step {
+        "resolve" => format!("failed to resolve reference {image:?}"),
+        _ => format!("failed to {step}"),
     }
 }
 

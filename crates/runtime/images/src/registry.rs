@@ -49,43 +49,39 @@ const MAX_COMPLAINT: usize = 64 << 10;
 #[non_exhaustive]
 pub enum RegistryError {
     /// There is no such image.
+    #[error("{0}: not found")]
     NotFound(String),
     /// The credentials are missing or were rejected.
+    #[error("pull access denied, repository does not exist or may require authorization: {0}")]
     Denied(String),
     /// The registry is unreachable, or the connection keeps breaking.
+    #[error("{0}")]
     Unreachable(String),
     /// The registry returned an error status.
+    #[error("unexpected status {0} {phrase}: {1}", phrase = reason_phrase(*.0))]
     Status(u16, String),
     /// The response does not match the request, or is unsupported.
+    #[error("{0}")]
     Broken(String),
     /// The registry's configuration is invalid.
+    #[error("{0}")]
     Config(String),
     /// The last host's error, and those of the hosts that were tried before it.
+    #[error(fmt = write_several)]
     Several(Box<RegistryError>, Vec<(String, RegistryError)>),
 }
 
-impl std::fmt::Display for RegistryError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            RegistryError::NotFound(what) => write!(f, "{what}: not found"),
-            RegistryError::Denied(cause) => write!(
-                f,
-                "pull access denied, repository does not exist or may require authorization: \
-                 {cause}"
-            ),
-            RegistryError::Status(code, cause) => {
-                let text = StatusCode::from_u16(*code).ok().and_then(|c| c.canonical_reason());
-                write!(f, "unexpected status {code} {}: {cause}", text.unwrap_or_default())
-            }
-            RegistryError::Unreachable(cause)
-            | RegistryError::Broken(cause)
-            | RegistryError::Config(cause) => f.write_str(cause),
-            RegistryError::Several(last, earlier) => {
-                write!(f, "{last}")?;
-                earlier.iter().try_for_each(|(host, error)| write!(f, "; {host}: {error}"))
-            }
-        }
-    }
+fn reason_phrase(code: u16) -> &'static str {
+    StatusCode::from_u16(code).ok().and_then(|code| code.canonical_reason()).unwrap_or_default()
+}
+
+fn write_several(
+    last: &RegistryError,
+    earlier: &[(String, RegistryError)],
+    f: &mut std::fmt::Formatter<'_>,
+) -> std::fmt::Result {
+    write!(f, "{last}")?;
+    earlier.iter().try_for_each(|(host, error)| write!(f, "; {host}: {error}"))
 }
 
 impl RegistryError {

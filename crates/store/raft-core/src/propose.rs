@@ -16,20 +16,28 @@ use crate::term::{MemberId, Millis, Position};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This member is not the leader. Holds the leader, if known.
+    #[error(fmt = write_leader)]
     NotLeader(Option<MemberId>),
     /// A leadership transfer is in progress: retry shortly.
+    #[error("a leadership transfer is in progress")]
     Transferring,
     /// Too much is uncommitted: try again later.
+    #[error("too many requests")]
     Busy,
     /// A membership change is in progress, or the leader is new: retry later.
+    #[error("a membership change is under way")]
     Changing,
     /// This new voter must first join as a learner and catch up.
+    #[error("can only promote a learner member which is in sync with leader")]
     NotCaughtUp(MemberId),
     /// The change would leave no responsive voter with data.
+    #[error("no voting member with data")]
     NoVoter,
     /// A majority of the new members is not responding.
+    #[error("unhealthy cluster")]
     Unhealthy,
     /// A member cannot change between witness and data member under the same id.
+    #[error("{0:x} needs a new id to change its kind")]
     OtherKind(MemberId),
 }
 
@@ -125,20 +133,9 @@ impl Raft {
     }
 }
 
-impl fmt::Display for ProposeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotLeader(Some(leader)) => write!(f, "the leader is {leader:x}"),
-            Self::NotLeader(None) => f.write_str("no leader"),
-            Self::Transferring => f.write_str("a leadership transfer is in progress"),
-            Self::Busy => f.write_str("too many requests"),
-            Self::Changing => f.write_str("a membership change is under way"),
-            Self::NotCaughtUp(_) => {
-                f.write_str("can only promote a learner member which is in sync with leader")
-            }
-            Self::NoVoter => f.write_str("no voting member with data"),
-            Self::Unhealthy => f.write_str("unhealthy cluster"),
-            Self::OtherKind(id) => write!(f, "{id:x} needs a new id to change its kind"),
-        }
+fn write_leader(leader: &Option<MemberId>, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    match leader {
+        Some(leader) => write!(f, "the leader is {leader:x}"),
+        None => f.write_str("no leader"),
     }
 }

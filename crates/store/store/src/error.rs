@@ -1,6 +1,5 @@
 //! The store's error types, one per API boundary.
 
-use std::fmt;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -11,6 +10,10 @@ use knarr_mvcc_core::{Compacted, Refusal, Revision};
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process holds the data directory.
+    #[error(
+        "another knarr is running on {dir}{}",
+        .pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
+    )]
     Locked {
         /// The data directory.
         dir: String,
@@ -18,6 +21,7 @@ pub enum OpenError {
         pid: Option<u32>,
     },
     /// The files contradict acknowledged writes: they were damaged or modified.
+    #[error("{file} is damaged at offset {offset}: {what}")]
     Corrupt {
         /// The file name.
         file: String,
@@ -27,6 +31,7 @@ pub enum OpenError {
         what: String,
     },
     /// The files were written by a newer knarr that says this one must not read them.
+    #[error("{file} needs a knarr that reads format {oldest_reader} or newer")]
     TooNew {
         /// The file name.
         file: String,
@@ -34,8 +39,13 @@ pub enum OpenError {
         oldest_reader: u32,
     },
     /// The files are intact, but cannot be used by this build or in this mode; holds the reason.
+    #[error("{0}")]
     Unusable(String),
     /// The state is intact, but exceeds the memory budget.
+    #[error(
+        "{file} needs more than the memory budget of {budget} bytes for state and history: start \
+         it with a larger budget, then reduce its size"
+    )]
     TooLarge {
         /// The file name.
         file: String,
@@ -43,6 +53,7 @@ pub enum OpenError {
         budget: usize,
     },
     /// The disk failed.
+    #[error("{file}: {source}")]
     Io {
         /// Which file or directory.
         file: String,
@@ -156,6 +167,11 @@ pub enum WatchError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PastError {
     /// The request is older than the retained history.
+    #[error(
+        "history begins at revision {}{}",
+        .oldest.0,
+        .since.map(|ms| format!(", {}", wall(ms))).unwrap_or_default()
+    )]
     Gone {
         /// The oldest available revision.
         oldest: Revision,
@@ -163,16 +179,25 @@ pub enum PastError {
         since: Option<u64>,
     },
     /// The request needs [renewals](crate::Renewals) that are past their retention.
+    #[error("the history of Lease renewals begins at revision {}", .oldest.0)]
     RenewalsExpired {
         /// All renewals after this revision are available.
         oldest: Revision,
     },
     /// The revision was compacted, and the read honours compaction; holds the oldest remaining
     /// revision.
+    #[error("{}", Refusal::Compacted(*.0))]
     Compacted(Revision),
     /// The revision is in the future; holds the newest revision.
+    #[error("{}", Refusal::FutureRevision(*.0))]
     Future(Revision),
     /// A time cannot be mapped to a revision, because the history is dated in the future.
+    #[error(
+        "the revisions after {} are dated {} or later, which is in the future: a server's clock \
+         was ahead, or this one is behind; use a revision instead of a time",
+        .after.0,
+        wall(*.dated)
+    )]
     ClockWasAhead {
         /// The last revision whose time is usable.
         after: Revision,
@@ -180,6 +205,7 @@ pub enum PastError {
         dated: u64,
     },
     /// A history archive file is damaged.
+    #[error("{file} is damaged at offset {offset}")]
     Damaged {
         /// The file name.
         file: String,
@@ -187,6 +213,7 @@ pub enum PastError {
         offset: u64,
     },
     /// A history archive file cannot be read.
+    #[error("{file}: {why}")]
     Io {
         /// The file name.
         file: String,
@@ -198,57 +225,6 @@ pub enum PastError {
 impl PastError {
     pub(crate) fn io(file: &str, error: &io::Error) -> Self {
         Self::Io { file: file.into(), why: error.to_string() }
-    }
-}
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Locked { dir, pid: Some(pid) } => {
-                write!(f, "another knarr is running on {dir} (pid {pid})")
-            }
-            Self::Locked { dir, pid: None } => write!(f, "another knarr is running on {dir}"),
-            Self::Corrupt { file, offset, what } => {
-                write!(f, "{file} is damaged at offset {offset}: {what}")
-            }
-            Self::TooNew { file, oldest_reader } => {
-                write!(f, "{file} needs a knarr that reads format {oldest_reader} or newer")
-            }
-            Self::Unusable(reason) => f.write_str(reason),
-            Self::TooLarge { file, budget } => write!(
-                f,
-                "{file} needs more than the memory budget of {budget} bytes for state and \
-                 history: start it with a larger budget, then reduce its size"
-            ),
-            Self::Io { file, source } => write!(f, "{file}: {source}"),
-        }
-    }
-}
-
-impl fmt::Display for PastError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Gone { oldest, since: Some(ms) } => {
-                write!(f, "history begins at revision {}, {}", oldest.0, wall(*ms))
-            }
-            Self::Gone { oldest, since: None } => {
-                write!(f, "history begins at revision {}", oldest.0)
-            }
-            Self::RenewalsExpired { oldest } => {
-                write!(f, "the history of Lease renewals begins at revision {}", oldest.0)
-            }
-            Self::Compacted(revision) => Refusal::Compacted(*revision).fmt(f),
-            Self::Future(now) => Refusal::FutureRevision(*now).fmt(f),
-            Self::ClockWasAhead { after, dated } => write!(
-                f,
-                "the revisions after {} are dated {} or later, which is in the future: a server's \
-                 clock was ahead, or this one is behind; use a revision instead of a time",
-                after.0,
-                wall(*dated)
-            ),
-            Self::Damaged { file, offset } => write!(f, "{file} is damaged at offset {offset}"),
-            Self::Io { file, why } => write!(f, "{file}: {why}"),
-        }
     }
 }
 

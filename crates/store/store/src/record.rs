@@ -11,8 +11,6 @@
 //! proves damage only if the broken one was durable before it. A power cut may well keep the later
 //! half of one unsynced batch and lose the earlier.
 
-use std::fmt;
-
 use crate::config::Identity;
 
 /// The format this build writes, of files and records alike.
@@ -71,10 +69,12 @@ pub(crate) struct FileHeader {
 }
 
 /// Why a file header is rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HeaderError {
     /// Holds the oldest format version that may read the file.
+    #[error("needs a reader of format {0}")]
     TooNew(u32),
+    #[error("{0}")]
     Damaged(&'static str),
 }
 
@@ -210,13 +210,4 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
 
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
-}
-
-impl fmt::Display for HeaderError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TooNew(version) => write!(f, "needs a reader of format {version}"),
-            Self::Damaged(what) => f.write_str(what),
-        }
-    }
 }

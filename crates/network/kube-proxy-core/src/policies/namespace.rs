@@ -9,7 +9,6 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
-use core::fmt::{self, Display};
 use core::net::IpAddr;
 
 use knarr_api_core::ip::{self, Family};
@@ -41,42 +40,31 @@ pub(super) struct Size {
 pub(super) const MAX_SIZE: Size = Size { ranges: MAX_RANGES, single: MAX_SINGLE };
 
 /// The size limit that makes a policy allow less than it specifies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum TooLarge {
     /// A rule is too large: it allows nothing.
+    #[error("a rule with more than {} ports and address ranges allows nothing", MAX_RANGES)]
     Rule,
     /// The namespace's policies together exceed the limit for some Pods, so nothing is allowed.
+    #[error(
+        "the namespace's policies exceed a node's size limit: Pods that this policy selects are \
+         isolated, and nothing is allowed"
+    )]
     Together,
     /// Likewise, because all namespaces together exceed the node's limit and this one is the
     /// largest.
+    #[error(
+        "all namespaces' policies together exceed a node's size limit, and this namespace's are \
+         among the largest: Pods that this policy selects are isolated, and nothing is allowed"
+    )]
     Node,
     /// ClusterNetworkPolicies exceed the node's limit, and this one's rules are among those
     /// dropped.
+    #[error(
+        "ClusterNetworkPolicies exceed a node's size limit: this policy's rules accept nothing, \
+         or deny everything"
+    )]
     Cluster,
-}
-
-impl Display for TooLarge {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Rule => write!(
-                f,
-                "a rule with more than {MAX_RANGES} ports and address ranges allows nothing"
-            ),
-            Self::Together => f.write_str(
-                "the namespace's policies exceed a node's size limit: Pods that this policy \
-                 selects are isolated, and nothing is allowed",
-            ),
-            Self::Node => f.write_str(
-                "all namespaces' policies together exceed a node's size limit, and this \
-                 namespace's are among the largest: Pods that this policy selects are isolated, \
-                 and nothing is allowed",
-            ),
-            Self::Cluster => f.write_str(
-                "ClusterNetworkPolicies exceed a node's size limit: this policy's rules accept \
-                 nothing, or deny everything",
-            ),
-        }
-    }
 }
 
 /// Allocates list numbers.

@@ -1,8 +1,9 @@
 //! A BGP session: the part of RFC 4271's state machine after the TCP connection is established.
 
 use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
-use core::fmt;
 use core::time::Duration;
 
 use knarr_api_core::ip::{Cidr, Family};
@@ -24,28 +25,23 @@ pub type Routes = BTreeMap<Cidr, BgpPath>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Ended {
     /// The peer sent a NOTIFICATION.
+    #[error("the router ended the session: {}", describe_problem(*.0))]
     ByPeer(Problem),
     /// The peer violated the protocol or timed out. It is sent a NOTIFICATION.
+    #[error("the session was ended: {}", describe_problem(*.0))]
     ByUs(Problem),
 }
 
-impl fmt::Display for Ended {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (summary, problem) = match self {
-            Self::ByPeer(problem) => ("the router ended the session", problem),
-            Self::ByUs(problem) => ("the session was ended", problem),
-        };
-
-        let reason = match *problem {
-            Problem::BAD_PEER_AS => "AS number mismatch",
-            Problem::BAD_HOLD_TIME => "unacceptable hold time",
-            Problem::HOLD_TIMER_EXPIRED => "the hold timer expired",
-            Problem(6, 5) => "the connection was rejected: is this node configured there?",
-            Problem(6, _) => "shutdown or configuration change",
-            _ => "protocol error",
-        };
-        write!(f, "{summary}: {reason} (code {}, subcode {})", problem.0, problem.1)
-    }
+fn describe_problem(problem: Problem) -> String {
+    let reason = match problem {
+        Problem::BAD_PEER_AS => "AS number mismatch",
+        Problem::BAD_HOLD_TIME => "unacceptable hold time",
+        Problem::HOLD_TIMER_EXPIRED => "the hold timer expired",
+        Problem(6, 5) => "the connection was rejected: is this node configured there?",
+        Problem(6, _) => "shutdown or configuration change",
+        _ => "protocol error",
+    };
+    format!("{reason} (code {}, subcode {})", problem.0, problem.1)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
