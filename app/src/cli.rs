@@ -76,7 +76,7 @@ pub(crate) struct Cli {
     pub(crate) verbosity: u8,
     /// Log levels of single modules, such as `controller-manager=debug,gateway=warn`.
     #[arg(long, global = true, value_name = "MODULE=LEVEL")]
-    pub(crate) log_filter: Option<LogFilter>,
+    pub(crate) log_filter: Vec<LogFilter>,
     /// Log format.
     #[arg(long, global = true, value_enum, default_value_t = LogFormat::Text)]
     #[arg(value_name = "FORMAT")]
@@ -260,7 +260,7 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
 }
 
 fn start_logging(cli: &Cli) -> Result<(), Fatal> {
-    let filter = cli.log_filter.clone().unwrap_or_default();
+    let filter = LogFilter::merge(&cli.log_filter);
     let settings = logging::LogSettings::new(cli.verbosity, filter, cli.log_format);
     match &cli.command {
         Command::Etcd(flags) => flags.log.start(&settings)?,

@@ -640,6 +640,12 @@ mod tests {
     }
 
     #[test]
+    fn log_filter_may_be_a_list() {
+        let arguments = added("up", "log-filter: [kubelet=debug, h2=off]");
+        assert_eq!(arguments, "--log-filter=kubelet=debug --log-filter=h2=off");
+    }
+
+    #[test]
     fn invalid_config_value_is_reported_with_its_line() {
         let completed = with("up", "\nmax-pods: many").unwrap();
         let error = knarr::check_arguments(&completed.args).unwrap_err();

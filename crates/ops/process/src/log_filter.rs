@@ -53,6 +53,9 @@ const CRATES: &[&str] = &[
     "wsstream",
 ];
 
+/// The libraries that log through `tracing`.
+const LIBRARIES: &[&str] = &["h2", "hyper-util", "tonic", "tower"];
+
 /// The levels of the modules that do not follow `-v`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogFilter(Vec<ModuleLevel>);
@@ -65,6 +68,11 @@ struct ModuleLevel {
 }
 
 impl LogFilter {
+    /// Joins the values of a repeated flag. The last level of a module applies.
+    pub fn merge(filters: &[Self]) -> Self {
+        Self(filters.iter().flat_map(|filter| &filter.0).cloned().collect())
+    }
+
     /// The level of the innermost module that contains `target`.
     pub(crate) fn level_of(&self, target: &str) -> Option<LevelFilter> {
         let containing = self.0.iter().filter(|module| {
@@ -113,11 +121,13 @@ fn parse_item(item: &str) -> Result<ModuleLevel, String> {
     let module = module.replace('_', "-");
     let module = module.strip_prefix("knarr-").unwrap_or(&module);
     let crate_name = module.split("::").next().unwrap_or_default();
-    if !CRATES.contains(&crate_name) {
-        return Err(format!("unknown module {crate_name:?}; use one of {}", CRATES.join(", ")));
+    let is_library = LIBRARIES.contains(&crate_name);
+    if !is_library && !CRATES.contains(&crate_name) {
+        let known = [CRATES, LIBRARIES].concat().join(", ");
+        return Err(format!("unknown module {crate_name:?}; use one of {known}"));
     }
 
-    let prefix = if crate_name == "knarr" { "" } else { "knarr_" };
+    let prefix = if is_library || crate_name == "knarr" { "" } else { "knarr_" };
     Ok(ModuleLevel { target: format!("{prefix}{}", module.replace('-', "_")), level })
 }
 
@@ -135,6 +145,25 @@ mod tests {
         assert_eq!(filter.level_of("knarr::cli"), Some(LevelFilter::WARN));
         assert_eq!(filter.level_of("knarr_cni_plugins"), None);
         assert_eq!(filter.to_string().parse(), Ok(filter));
+    }
+
+    #[test]
+    fn library_has_its_own_level() {
+        let filter: LogFilter = "h2=off,hyper-util::client=trace".parse().unwrap();
+
+        assert_eq!(filter.level_of("h2::codec"), Some(LevelFilter::OFF));
+        assert_eq!(filter.level_of("hyper_util::client::legacy"), Some(LevelFilter::TRACE));
+        assert_eq!(filter.to_string().parse(), Ok(filter));
+    }
+
+    #[test]
+    fn last_level_of_a_module_applies() {
+        let filters: [LogFilter; 2] =
+            ["cni=off,dns=warn", "cni=debug"].map(|it| it.parse().unwrap());
+        let filter = LogFilter::merge(&filters);
+
+        assert_eq!(filter.level_of("knarr_cni"), Some(LevelFilter::DEBUG));
+        assert_eq!(filter.level_of("knarr_dns"), Some(LevelFilter::WARN));
     }
 
     #[test]
