@@ -11,6 +11,10 @@ use serde::{Deserialize, Serialize};
 use crate::ip::{self, Cidr, Family};
 
 /// An address with the length of its network's prefix: `10.1.2.3/24`. A range is a [`Cidr`].
+///
+/// This type keeps the host bits, as an interface address, a CNI result and CEL's `cidr()` must.
+/// [`Cidr`] clears them, which its equality, order and arithmetic rely on. The parsers differ too:
+/// this one accepts a prefix such as `/08`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct IpNet {
