@@ -1,13 +1,13 @@
 //! The fields of VolumeAttachments that controllers read.
 
 use alloc::boxed::Box;
-use alloc::collections::BTreeMap;
-use alloc::string::{String, ToString};
+use alloc::string::ToString;
 
 use jiff::Timestamp;
 use knarr_reconcile_core::{CachedObject, Index, or_default};
 use serde::Deserialize;
 
+use super::AnnotationMetadata;
 use crate::fields::time;
 
 /// A VolumeAttachment's annotation: [`VolumeAttachment::unmount_awaited`].
@@ -50,17 +50,10 @@ pub(crate) const ATTACHMENTS_OF: Index = Index {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Object {
-    metadata: Metadata,
+    metadata: AnnotationMetadata,
     spec: Spec,
     #[serde(deserialize_with = "or_default")]
     status: Status,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Metadata {
-    #[serde(deserialize_with = "or_default")]
-    annotations: BTreeMap<String, String>,
 }
 
 #[derive(Default, Deserialize)]

@@ -21,11 +21,21 @@ pub(crate) use service::Service;
 pub(crate) use volume::{AVAILABLE, BY_CLAIM, BY_HANDLE, BY_VOLUME_NAME, UNBOUND};
 pub(crate) use workload::Workload;
 
-use alloc::string::ToString;
+use alloc::collections::BTreeMap;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
-use knarr_reconcile_core::{CachedObject, Index, InformerCache};
+use knarr_reconcile_core::{CachedObject, Index, InformerCache, or_default};
+use serde::Deserialize;
+
+/// The annotations of `metadata`, which the cache does not decode.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AnnotationMetadata {
+    #[serde(deserialize_with = "or_default")]
+    annotations: BTreeMap<String, String>,
+}
 
 /// Finds objects by their controller's UID.
 pub(crate) const BY_CONTROLLER: Index = Index {

@@ -1,7 +1,6 @@
 //! The fields of Nodes that controllers read.
 
 use alloc::boxed::Box;
-use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::IpAddr;
@@ -12,6 +11,8 @@ use knarr_json_core::Value;
 use knarr_pod_api_core::taint::Taint;
 use knarr_reconcile_core::{CachedObject, or_default};
 use serde::Deserialize;
+
+use super::AnnotationMetadata;
 
 const NOT_READY: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
@@ -69,18 +70,11 @@ impl Node {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Object {
-    metadata: Metadata,
+    metadata: AnnotationMetadata,
     #[serde(deserialize_with = "or_default")]
     spec: Spec,
     #[serde(deserialize_with = "or_default")]
     status: Status,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Metadata {
-    #[serde(deserialize_with = "or_default")]
-    annotations: BTreeMap<String, String>,
 }
 
 #[derive(Default, Deserialize)]
