@@ -190,23 +190,35 @@ async fn call_webhook(
     end: Arc<Notify>,
     counts: Arc<AuditCounts>,
 ) {
-    while let Some(first) = queue.recv().await {
-        let deadline = Instant::now() + webhook.batch_max_wait;
-        let mut batch = vec![first];
-        while batch.len() < BATCH {
-            tokio::select! {
-                biased;
-                next = queue.recv() => batch.extend(next),
-                () = sleep_until(deadline) => break,
-                () = end.notified() => break,
-            }
-        }
-
+    while let Some(batch) = next_batch(&mut queue, webhook.batch_max_wait, &end).await {
         if let Err(error) = post(&client, &webhook, &batch).await {
             warn!(%error, events = batch.len(), "failed to send audit events; dropping them");
             counts.errors.add(&["webhook"], batch.len() as u64);
         }
     }
+}
+
+/// Collects events for up to `max_wait` after the first. `None` once the queue is closed and empty.
+async fn next_batch(
+    queue: &mut UnboundedReceiver<Item>,
+    max_wait: Duration,
+    end: &Notify,
+) -> Option<Vec<Item>> {
+    let mut batch = vec![queue.recv().await?];
+    let deadline = Instant::now() + max_wait;
+
+    while batch.len() < BATCH {
+        tokio::select! {
+            biased;
+            next = queue.recv() => match next {
+                Some(item) => batch.push(item),
+                None => break,
+            },
+            () = sleep_until(deadline) => break,
+            () = end.notified() => break,
+        }
+    }
+    Some(batch)
 }
 
 async fn post(
@@ -228,4 +240,22 @@ async fn post(
         backoff = backoff.mul_f32(1.5);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn closed_queue_ends_the_batch() {
+        let (sender, mut queue) = mpsc::unbounded_channel();
+        let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().expect("a free permit");
+        sender.send(("event".to_owned(), permit)).expect("an open queue");
+        drop(sender);
+
+        let end = Notify::new();
+        let batch = tokio::time::timeout(FLUSH_TIMEOUT, next_batch(&mut queue, CALL, &end)).await;
+        assert_eq!(batch.expect("no wait").map(|batch| batch.len()), Some(1));
+        assert!(next_batch(&mut queue, CALL, &end).await.is_none());
+    }
 }
