@@ -127,7 +127,7 @@ impl Rule {
                      with a '/' character"
                 ));
             }
-            if url[..url.len() - 1].contains('*') {
+            if url.strip_suffix('*').unwrap_or(url).contains('*') {
                 return Err(format!(
                     "nonResourceURLs: Invalid value: {url:?}: non-resource URL wildcards '*' must \
                      be the final character of the rule"
@@ -279,5 +279,11 @@ mod tests {
             let error = policy(rules).unwrap_err();
             assert!(error.contains(expected), "{rules}: {error}");
         }
+    }
+
+    #[test]
+    fn non_resource_url_may_end_with_a_multibyte_character() {
+        let policy = policy("[{level: Metadata, nonResourceURLs: ['/café']}]").unwrap();
+        assert_eq!(level(&policy, "get /café"), Level::Metadata);
     }
 }
