@@ -92,6 +92,30 @@ impl Providers {
         Ok([provider.prefix().as_bytes(), name.as_bytes(), b":", &sealed].concat())
     }
 
+    /// Tries each provider with the value's prefix: one type may be listed with different keys.
+    fn open_with_any(
+        &self,
+        providers: &[&Provider],
+        storage_key: &[u8],
+        value: &[u8],
+    ) -> Result<Vec<u8>, String> {
+        let mut last_error = None;
+        for provider in providers {
+            let prefix = provider.prefix();
+            let is_identity = prefix.is_empty();
+            if is_identity {
+                continue;
+            }
+
+            let Some(sealed) = value.strip_prefix(prefix.as_bytes()) else { continue };
+            match self.open(provider, storage_key, sealed) {
+                Ok(text) => return Ok(text),
+                Err(error) => last_error = Some(error),
+            }
+        }
+        Err(last_error.unwrap_or_else(|| "no matching prefix found".to_owned()))
+    }
+
     fn open(
         &self,
         provider: &Provider,
@@ -181,17 +205,7 @@ impl Encryption {
 
     fn decrypt_value(&self, key: &[u8], value: &[u8]) -> Result<Bytes, String> {
         let current = self.current.load();
-        let providers = self.providers(&current, key).into_iter();
-        let mut matching = providers.filter_map(|provider| {
-            let prefix = provider.prefix();
-            let is_identity = prefix.is_empty();
-            if is_identity {
-                return None;
-            }
-            Some((provider, value.strip_prefix(prefix.as_bytes())?))
-        });
-        let (provider, sealed) = matching.next().ok_or("no matching prefix found")?;
-        let text = current.open(provider, key, sealed)?;
+        let text = current.open_with_any(&self.providers(&current, key), key, value)?;
 
         let (catalog, schema) = &self.builtin;
         if !knarr_apiserver_core::needs_conversion(catalog, &text) {
@@ -315,14 +329,18 @@ resources:
         }
     }
 
+    async fn start(file: &Path, configuration: &str) -> Arc<Encryption> {
+        let key = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
+        fs::write(file, configuration.replace("KEY", key)).expect("written");
+
+        let config = EncryptionConfig { file: file.to_owned(), reload: false };
+        Encryption::start(config).await.expect("a configuration")
+    }
+
     #[tokio::test]
     async fn values_encrypted_by_upstream_are_decrypted() {
         let dir = tempfile::tempdir().expect("a folder");
-        let file = dir.path().join("encryption.yaml");
-        let key = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
-        fs::write(&file, CONFIGURATION.replace("KEY", key)).expect("written");
-        let config = EncryptionConfig { file, reload: false };
-        let encryption = Encryption::start(config).await.expect("a configuration");
+        let encryption = start(&dir.path().join("encryption.yaml"), CONFIGURATION).await;
 
         let lines = include_str!("testdata/upstream.txt").lines();
         for line in lines.filter(|line| !line.starts_with('#')) {
@@ -334,5 +352,21 @@ resources:
             assert!(text.starts_with("{\"kind\":") && text.contains(part), "{key}: {text}");
             assert!(encryption.is_stale(&stored), "in the clear it is to be written anew");
         }
+    }
+
+    #[tokio::test]
+    async fn later_provider_of_the_same_type_decrypts() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let new_provider = "providers: [{aesgcm: {keys: [{name: new, secret: KEY}]}}, ";
+        let rotated = CONFIGURATION.replace("providers: [", new_provider);
+        let encryption = start(&dir.path().join("encryption.yaml"), &rotated).await;
+
+        let mut lines = include_str!("testdata/upstream.txt").lines();
+        let line = lines.find(|line| line.starts_with("/registry/configmaps/")).expect("a value");
+        let words: Vec<&str> = line.split(' ').collect();
+        let stored = kv(words[0], STANDARD.decode(words[1]).expect("base64"));
+
+        assert_eq!(encryption.decrypt_value(&stored.key, &stored.value).err(), None);
+        assert!(encryption.is_stale(&stored));
     }
 }
