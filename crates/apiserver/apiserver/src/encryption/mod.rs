@@ -262,43 +262,53 @@ fn read_file(file: &std::path::Path) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reloads the file when it changes. An invalid file is ignored with a warning.
+/// Reloads the file when it changes. An invalid or unreadable file is ignored with a warning.
 async fn reload_on_change(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
-    let mut rejected_text = Vec::new();
+    let mut last_failure = None;
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;
         let Some(encryption) = encryption.upgrade() else { return };
-        let text = read_file(&file).unwrap_or_default();
-        let current = encryption.current.load_full();
-        if text == current.text {
-            continue;
-        }
 
-        let read = Providers::read(&file, &current.services).await;
-        let usable = read.and_then(|providers| {
-            let unready = providers.services.iter().find(|(_, service)| !service.is_ready());
-            match unready {
-                Some((kms, _)) => Err(format!("KMS provider {:?} is not ready", kms.name)),
-                None => Ok(providers),
-            }
-        });
-
-        match usable {
-            Ok(providers) => {
-                encryption.current.store(Arc::new(providers));
-                info!(file = %file.display(), "reloaded the encryption configuration");
-            }
-            Err(why) if text != rejected_text => {
-                warn!(
-                    file = %file.display(),
-                    %why,
-                    "failed to reload the encryption configuration; keeping the previous one"
-                );
-                rejected_text = text;
-            }
-            Err(_) => {}
+        let failure = reload(&encryption, &file).await.err();
+        if failure != last_failure
+            && let Some(ReloadFailure { why, .. }) = &failure
+        {
+            warn!(
+                file = %file.display(),
+                %why,
+                "failed to reload the encryption configuration; keeping the previous one"
+            );
         }
+        last_failure = failure;
     }
+}
+
+/// Consecutive equal failures are logged once.
+#[derive(PartialEq)]
+struct ReloadFailure {
+    /// The rejected contents; `None` if the file cannot be read.
+    text: Option<Vec<u8>>,
+    why: String,
+}
+
+/// Applies the file if it differs from the configuration in use.
+async fn reload(encryption: &Encryption, file: &Path) -> Result<(), ReloadFailure> {
+    let text =
+        read_file(file).map_err(|error| ReloadFailure { text: None, why: error.to_string() })?;
+    let current = encryption.current.load_full();
+    if text == current.text {
+        return Ok(());
+    }
+
+    let rejected = |why: String| ReloadFailure { text: Some(text.clone()), why };
+    let providers = Providers::read(file, &current.services).await.map_err(rejected)?;
+    if let Some((kms, _)) = providers.services.iter().find(|(_, service)| !service.is_ready()) {
+        return Err(rejected(format!("KMS provider {:?} is not ready", kms.name)));
+    }
+
+    encryption.current.store(Arc::new(providers));
+    info!(file = %file.display(), "reloaded the encryption configuration");
+    Ok(())
 }
 
 #[cfg(test)]
@@ -368,5 +378,21 @@ resources:
 
         assert_eq!(encryption.decrypt_value(&stored.key, &stored.value).err(), None);
         assert!(encryption.is_stale(&stored));
+    }
+
+    #[tokio::test]
+    async fn reload_of_a_missing_or_empty_file_fails_and_keeps_the_configuration() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join("encryption.yaml");
+        let encryption = start(&file, CONFIGURATION).await;
+        let hash = encryption.config_hash();
+        assert!(reload(&encryption, &file).await.is_ok());
+
+        fs::remove_file(&file).expect("removed");
+        assert!(reload(&encryption, &file).await.is_err());
+
+        fs::write(&file, "").expect("written");
+        assert!(reload(&encryption, &file).await.is_err());
+        assert_eq!(encryption.config_hash(), hash);
     }
 }
