@@ -207,7 +207,7 @@ fn validate_certificate_change(
     out: &mut Vec<Cause>,
 ) {
     let certificate = status.get("certificate");
-    if !certificate.is_empty() && text(old, "/certificate") != certificate.text() {
+    if text(old, "/certificate") != certificate.text() {
         if subresource != "status" {
             certificate.forbidden("updates may not set certificate content", out);
         } else if !text(old, "/certificate").is_empty() {
