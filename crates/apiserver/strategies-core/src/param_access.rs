@@ -79,9 +79,14 @@ pub(crate) fn authorize_binding(
             format!("unable to resolve paramKind &ParamKind{{APIVersion:{version},Kind:{kind},}}")
         }
         _ => {
+            // Upstream's message swaps the two for mutating policies.
+            let (subject, permission) = match resource {
+                "mutatingadmissionpolicies" => (verb, user.as_str()),
+                _ => (user.as_str(), verb),
+            };
             let detail = format!(
-                "user {verb} does not have \"{user}\" permission on the object referenced by \
-                 paramRef"
+                "user {subject} does not have \"{permission}\" permission on the object \
+                 referenced by paramRef"
             );
             return refused(attributes, "spec.paramRef", &detail);
         }
