@@ -92,6 +92,30 @@ impl Providers {
         Ok([provider.prefix().as_bytes(), name.as_bytes(), b":", &sealed].concat())
     }
 
+    /// Tries each provider with the value's prefix: one type may be listed with different keys.
+    fn open_with_any(
+        &self,
+        providers: &[&Provider],
+        storage_key: &[u8],
+        value: &[u8],
+    ) -> Result<Vec<u8>, String> {
+        let mut last_error = None;
+        for provider in providers {
+            let prefix = provider.prefix();
+            let is_identity = prefix.is_empty();
+            if is_identity {
+                continue;
+            }
+
+            let Some(sealed) = value.strip_prefix(prefix.as_bytes()) else { continue };
+            match self.open(provider, storage_key, sealed) {
+                Ok(text) => return Ok(text),
+                Err(error) => last_error = Some(error),
+            }
+        }
+        Err(last_error.unwrap_or_else(|| "no matching prefix found".to_owned()))
+    }
+
     fn open(
         &self,
         provider: &Provider,
@@ -181,17 +205,7 @@ impl Encryption {
 
     fn decrypt_value(&self, key: &[u8], value: &[u8]) -> Result<Bytes, String> {
         let current = self.current.load();
-        let providers = self.providers(&current, key).into_iter();
-        let mut matching = providers.filter_map(|provider| {
-            let prefix = provider.prefix();
-            let is_identity = prefix.is_empty();
-            if is_identity {
-                return None;
-            }
-            Some((provider, value.strip_prefix(prefix.as_bytes())?))
-        });
-        let (provider, sealed) = matching.next().ok_or("no matching prefix found")?;
-        let text = current.open(provider, key, sealed)?;
+        let text = current.open_with_any(&self.providers(&current, key), key, value)?;
 
         let (catalog, schema) = &self.builtin;
         if !knarr_apiserver_core::needs_conversion(catalog, &text) {
@@ -248,43 +262,53 @@ fn read_file(file: &std::path::Path) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reloads the file when it changes. An invalid file is ignored with a warning.
+/// Reloads the file when it changes. An invalid or unreadable file is ignored with a warning.
 async fn reload_on_change(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
-    let mut rejected_text = Vec::new();
+    let mut last_failure = None;
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;
         let Some(encryption) = encryption.upgrade() else { return };
-        let text = read_file(&file).unwrap_or_default();
-        let current = encryption.current.load_full();
-        if text == current.text {
-            continue;
-        }
 
-        let read = Providers::read(&file, &current.services).await;
-        let usable = read.and_then(|providers| {
-            let unready = providers.services.iter().find(|(_, service)| !service.is_ready());
-            match unready {
-                Some((kms, _)) => Err(format!("KMS provider {:?} is not ready", kms.name)),
-                None => Ok(providers),
-            }
-        });
-
-        match usable {
-            Ok(providers) => {
-                encryption.current.store(Arc::new(providers));
-                info!(file = %file.display(), "reloaded the encryption configuration");
-            }
-            Err(why) if text != rejected_text => {
-                warn!(
-                    file = %file.display(),
-                    %why,
-                    "failed to reload the encryption configuration; keeping the previous one"
-                );
-                rejected_text = text;
-            }
-            Err(_) => {}
+        let failure = reload(&encryption, &file).await.err();
+        if failure != last_failure
+            && let Some(ReloadFailure { why, .. }) = &failure
+        {
+            warn!(
+                file = %file.display(),
+                %why,
+                "failed to reload the encryption configuration; keeping the previous one"
+            );
         }
+        last_failure = failure;
     }
+}
+
+/// Consecutive equal failures are logged once.
+#[derive(PartialEq)]
+struct ReloadFailure {
+    /// The rejected contents; `None` if the file cannot be read.
+    text: Option<Vec<u8>>,
+    why: String,
+}
+
+/// Applies the file if it differs from the configuration in use.
+async fn reload(encryption: &Encryption, file: &Path) -> Result<(), ReloadFailure> {
+    let text =
+        read_file(file).map_err(|error| ReloadFailure { text: None, why: error.to_string() })?;
+    let current = encryption.current.load_full();
+    if text == current.text {
+        return Ok(());
+    }
+
+    let rejected = |why: String| ReloadFailure { text: Some(text.clone()), why };
+    let providers = Providers::read(file, &current.services).await.map_err(rejected)?;
+    if let Some((kms, _)) = providers.services.iter().find(|(_, service)| !service.is_ready()) {
+        return Err(rejected(format!("KMS provider {:?} is not ready", kms.name)));
+    }
+
+    encryption.current.store(Arc::new(providers));
+    info!(file = %file.display(), "reloaded the encryption configuration");
+    Ok(())
 }
 
 #[cfg(test)]
@@ -315,14 +339,18 @@ resources:
         }
     }
 
+    async fn start(file: &Path, configuration: &str) -> Arc<Encryption> {
+        let key = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
+        fs::write(file, configuration.replace("KEY", key)).expect("written");
+
+        let config = EncryptionConfig { file: file.to_owned(), reload: false };
+        Encryption::start(config).await.expect("a configuration")
+    }
+
     #[tokio::test]
     async fn values_encrypted_by_upstream_are_decrypted() {
         let dir = tempfile::tempdir().expect("a folder");
-        let file = dir.path().join("encryption.yaml");
-        let key = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
-        fs::write(&file, CONFIGURATION.replace("KEY", key)).expect("written");
-        let config = EncryptionConfig { file, reload: false };
-        let encryption = Encryption::start(config).await.expect("a configuration");
+        let encryption = start(&dir.path().join("encryption.yaml"), CONFIGURATION).await;
 
         let lines = include_str!("testdata/upstream.txt").lines();
         for line in lines.filter(|line| !line.starts_with('#')) {
@@ -334,5 +362,37 @@ resources:
             assert!(text.starts_with("{\"kind\":") && text.contains(part), "{key}: {text}");
             assert!(encryption.is_stale(&stored), "in the clear it is to be written anew");
         }
+    }
+
+    #[tokio::test]
+    async fn later_provider_of_the_same_type_decrypts() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let new_provider = "providers: [{aesgcm: {keys: [{name: new, secret: KEY}]}}, ";
+        let rotated = CONFIGURATION.replace("providers: [", new_provider);
+        let encryption = start(&dir.path().join("encryption.yaml"), &rotated).await;
+
+        let mut lines = include_str!("testdata/upstream.txt").lines();
+        let line = lines.find(|line| line.starts_with("/registry/configmaps/")).expect("a value");
+        let words: Vec<&str> = line.split(' ').collect();
+        let stored = kv(words[0], STANDARD.decode(words[1]).expect("base64"));
+
+        assert_eq!(encryption.decrypt_value(&stored.key, &stored.value).err(), None);
+        assert!(encryption.is_stale(&stored));
+    }
+
+    #[tokio::test]
+    async fn reload_of_a_missing_or_empty_file_fails_and_keeps_the_configuration() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join("encryption.yaml");
+        let encryption = start(&file, CONFIGURATION).await;
+        let hash = encryption.config_hash();
+        assert!(reload(&encryption, &file).await.is_ok());
+
+        fs::remove_file(&file).expect("removed");
+        assert!(reload(&encryption, &file).await.is_err());
+
+        fs::write(&file, "").expect("written");
+        assert!(reload(&encryption, &file).await.is_err());
+        assert_eq!(encryption.config_hash(), hash);
     }
 }
