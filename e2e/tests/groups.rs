@@ -160,11 +160,11 @@ fn members_are_upgraded_one_by_one() {
             let known: Vec<_> = known.map(|member| member["newestVersion"].as_u64()).collect();
             known == newest.map(Some)
         };
-        wait_for_status(machine, 0, "who knows what", |status| knows(status, [3, 3, 1]));
+        wait_for_status(machine, 0, "who knows what", |status| knows(status, [4, 4, 1]));
         assert_eq!(sites(machine, 0)["version"], 1);
         let status = machine.knarr("sites --data-dir @etcd-0").success();
         assert!(
-            status.ends_with("The group uses version 1; version 3 requires upgrading m2.\n"),
+            status.ends_with("The group uses version 1; version 4 requires upgrading m2.\n"),
             "{status}"
         );
 
@@ -176,13 +176,13 @@ fn members_are_upgraded_one_by_one() {
         // An enabled downgrade keeps rollback possible after all members are upgraded.
         downgrade("ENABLE", "1.0", r#""version":"1.0""#);
         change(2, "");
-        wait_for_status(machine, 0, "who knows what", |status| knows(status, [3, 3, 3]));
+        wait_for_status(machine, 0, "who knows what", |status| knows(status, [4, 4, 4]));
         downgrade("VALIDATE", "1.0", "has a downgrade job in progress");
         change(2, old);
         change(2, "");
 
         downgrade("CANCEL", "", r#""version":"1.0""#);
-        wait_for_status(machine, 0, "its version", |status| status["version"] == 3);
+        wait_for_status(machine, 0, "its version", |status| status["version"] == 4);
         restore().success();
         for n in 0..3 {
             assert_eq!(etcdctl(n, "get a"), "a\n40\n");
@@ -198,7 +198,7 @@ fn members_are_upgraded_one_by_one() {
         etcdctl(0, "member add m3 --peer-urls http://127.0.0.1:2410");
         let joins = "m3=http://127.0.0.1:2410 --initial-cluster-state existing";
         let mut stranger = member(machine, 3, &format!("{peers},{joins} {old}"));
-        stranger.line("why", |line| line.contains("the group uses version 3"));
+        stranger.line("why", |line| line.contains("the group uses version 4"));
         assert!(!stranger.wait().success());
     });
 }

@@ -237,6 +237,11 @@ fn write(
         add_control_plane(&mut writer, flags, past)?;
         manifest.revision = past.newest().0;
         manifest.marks = past.marks().iter().map(|it| (it.revision.0, it.wall_ms)).collect();
+        if flags.history {
+            let runs = past.authors().into_iter();
+            manifest.authors =
+                runs.map(|run| (run.first.0, run.last.0, run.author.to_string())).collect();
+        }
     }
     volumes.iter().try_for_each(|volume| volumes::save(&mut writer, volume, &mut warnings))?;
 

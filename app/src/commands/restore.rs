@@ -19,7 +19,7 @@ use knarr_import::new_store::{self, NewStoreFlags};
 use knarr_membership::socket::{Request, ask};
 use knarr_process::confirm::{ConfirmFlags, Unattended};
 use knarr_process::fatal::Fatal;
-use knarr_store::mvcc::{Item, Mark, Revision};
+use knarr_store::mvcc::{AuthorRun, Item, Mark, Revision};
 use knarr_store::{HashCheck, Past, read_etcd_snapshot};
 
 use crate::commands::images::progress::Bar;
@@ -153,7 +153,7 @@ impl<'a> Backup<'a> {
         Ok(Self { flags, file, keys, content, missing })
     }
 
-    /// The items of its state, with their times; `None` if it holds only volumes.
+    /// The items of its state, with times and authors; `None` if it holds only volumes.
     fn items(&mut self) -> Result<Option<Vec<Item>>, Fatal> {
         let Some(state) = self.content.entries.remove(STATE) else { return Ok(None) };
         let items = read_etcd_snapshot(&state, HashCheck::Required);
@@ -162,6 +162,14 @@ impl<'a> Backup<'a> {
             |&(revision, wall_ms)| Item::Mark(Mark { revision: Revision(revision), wall_ms });
         // After the metadata item, which comes first.
         items.splice(1..1, self.content.manifest.marks.iter().map(mark));
+
+        for (first, last, author) in &self.content.manifest.authors {
+            items.push(Item::Author(AuthorRun {
+                first: Revision(*first),
+                last: Revision(*last),
+                author: author.as_str().into(),
+            }));
+        }
         Ok(Some(items))
     }
 

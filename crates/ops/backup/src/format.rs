@@ -58,6 +58,9 @@ pub struct Manifest {
     pub kubernetes: String,
     /// Revisions and their times in milliseconds since 1970, which etcd's format has no place for.
     pub marks: Vec<(u64, u64)>,
+    /// The first revision, last revision and author of each run, in a backup with history.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub authors: Vec<(u64, u64, String)>,
     /// SHA-256 of each entry outside `volumes/`.
     sums: BTreeMap<String, String>,
     /// The local volumes in the backup.

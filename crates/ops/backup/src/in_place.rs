@@ -24,6 +24,8 @@ use tokio::task::spawn_blocking;
 use crate::Error;
 use crate::in_place::effect::Effect;
 
+/// The user that the history shows for a restore.
+const AUTHOR: &str = "system:knarr-restore";
 /// Maximum size of one transaction, if the store accepts that much.
 const MAX_TXN_BYTES: usize = 1 << 20;
 /// Maximum number of attempts when leases expire or the leader changes.
@@ -204,7 +206,8 @@ impl Rollback<'_> {
         let items = self.store.items();
         let then = self.then.clone();
         let keys = self.encryption.clone();
-        let max_bytes = MAX_TXN_BYTES.min(self.store.command_bytes());
+        let max_bytes =
+            MAX_TXN_BYTES.min(self.store.command_bytes().saturating_sub(AUTHOR.len() + 1));
 
         let compare = move || {
             let now =
@@ -234,7 +237,7 @@ impl Rollback<'_> {
     }
 
     async fn write(&mut self, txn: Txn) -> Result<(), StoreError> {
-        let done = self.store.txn(txn).await;
+        let done = self.store.txn_by(Some(AUTHOR.into()), txn).await;
         let is_unknown = matches!(done, Err(StoreError::Unknown(_) | StoreError::Failed(_)));
         self.has_written |= done.is_ok() || is_unknown;
         done.map(drop)

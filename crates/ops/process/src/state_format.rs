@@ -12,7 +12,7 @@ use crate::fatal::Fatal;
 use crate::state_file;
 
 /// Incremented by every release that writes state which its predecessor would misread.
-pub const FORMAT: u32 = 4;
+pub const FORMAT: u32 = 5;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Refuses a directory that a newer release has written. Changes nothing.

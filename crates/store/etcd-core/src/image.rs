@@ -92,7 +92,11 @@ impl Image {
                     image.put(LEASE.into(), Bytes::copy_from_slice(&id.0.to_be_bytes()), lease);
                 }
                 // Items of knarr and its archives that have no equivalent in etcd.
-                Item::Settings { .. } | Item::Mark(_) | Item::Past(_) | Item::Omitted(_) => {}
+                Item::Settings { .. }
+                | Item::Mark(_)
+                | Item::Past(_)
+                | Item::Omitted(_)
+                | Item::Author(_) => {}
                 Item::Setting { key, value } => image.put_setting(&key, &value),
                 Item::Base(version) => {
                     let kv = version.kv();

@@ -63,7 +63,7 @@ fn fresh(key: &[u8], len: usize) -> Option<Growth> {
 /// A command's growth; `None` if it adds nothing. `grows` computes the growth from one put.
 fn growth(command: &Command, grows: &impl Fn(&[u8], usize) -> Option<Growth>) -> Option<Growth> {
     match command {
-        Command::Txn(txn) => growth_of(txn, grows),
+        Command::Txn(txn) | Command::Authored { txn, .. } => growth_of(txn, grows),
         Command::Under { command, .. } => growth(command, grows),
         Command::LeaseGrant { .. } => Some(Growth { bytes: weight_of(0, 0), fresh: true }),
         _ => None,

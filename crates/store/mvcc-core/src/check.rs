@@ -28,7 +28,7 @@ impl Command {
     /// [`Refusal::LeaseTtlTooLarge`].
     pub fn check(&self) -> Result<(), Refusal> {
         match self {
-            Self::Txn(txn) => txn.check(),
+            Self::Txn(txn) | Self::Authored { txn, .. } => txn.check(),
             Self::LeaseGrant { ttl_secs, .. } if *ttl_secs > MAX_LEASE_TTL_SECS => {
                 Err(Refusal::LeaseTtlTooLarge)
             }

@@ -5,10 +5,12 @@
 //! decoded value never keeps a whole log segment's buffer alive.
 
 use alloc::boxed::Box;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bytes::Bytes;
 
+use crate::authors::AuthorRun;
 use crate::check::MAX_TXN_DEPTH;
 use crate::command::Command;
 use crate::model::{
@@ -88,6 +90,11 @@ impl Command {
                 out.push(7);
                 put_number(&mut out, revision.0);
             }
+            Self::Authored { author, txn } => {
+                out.push(8);
+                put_bytes(&mut out, author.as_bytes());
+                put_txn(&mut out, txn);
+            }
         }
 
         out
@@ -95,10 +102,10 @@ impl Command {
 
     /// An estimate of the encoded size, for preallocation.
     fn room(&self) -> usize {
+        let of_txn = |txn: &Txn| txn.success.iter().chain(&txn.failure).map(room).sum::<usize>();
         match self {
-            Self::Txn(txn) => {
-                ROOM + txn.success.iter().chain(&txn.failure).map(room).sum::<usize>()
-            }
+            Self::Txn(txn) => ROOM + of_txn(txn),
+            Self::Authored { author, txn } => ROOM + author.len() + of_txn(txn),
             Self::Under { command, .. } => ROOM + command.room(),
             _ => ROOM,
         }
@@ -126,6 +133,7 @@ impl Command {
             5 => reader.under()?,
             6 => Self::Time { wall_ms: reader.number()? },
             7 => Self::Advance { revision: reader.revision()? },
+            8 => Self::Authored { author: reader.text()?, txn: reader.txn(1)? },
             _ => return Err(CodecError::Invalid),
         };
         reader.finish(command)
@@ -188,6 +196,11 @@ impl Item {
                 put_bytes(out, prefix);
                 put_numbers(out, &[first.0, last.0]);
             }
+            Self::Author(AuthorRun { first, last, author }) => {
+                out.push(10);
+                put_numbers(out, &[first.0, last.0]);
+                put_bytes(out, author.as_bytes());
+            }
         }
     }
 
@@ -227,6 +240,11 @@ impl Item {
                 prefix: reader.bytes()?,
                 first: reader.revision()?,
                 last: reader.revision()?,
+            }),
+            10 => Self::Author(AuthorRun {
+                first: reader.revision()?,
+                last: reader.revision()?,
+                author: reader.text()?,
             }),
             _ => return Err(CodecError::Invalid),
         };
@@ -468,6 +486,10 @@ impl<'a> Reader<'a> {
 
     fn bytes(&mut self) -> Result<Bytes, CodecError> {
         self.slice().map(Bytes::copy_from_slice)
+    }
+
+    fn text(&mut self) -> Result<Arc<str>, CodecError> {
+        str::from_utf8(self.slice()?).map(Arc::from).map_err(|_| CodecError::Invalid)
     }
 
     fn slice(&mut self) -> Result<&'a [u8], CodecError> {

@@ -1,6 +1,7 @@
 //! The commands in the log, and the results of applying them.
 
 use alloc::boxed::Box;
+use alloc::sync::Arc;
 
 use crate::model::{LeaseId, Revision, Txn, TxnResponse};
 use crate::settings::Change;
@@ -13,6 +14,13 @@ pub const MAX_LEASE_TTL_SECS: i64 = 9_000_000_000;
 pub enum Command {
     /// Compare, then write and read.
     Txn(Txn),
+    /// A transaction whose author is recorded if it writes.
+    Authored {
+        /// Opaque to the store.
+        author: Arc<str>,
+        /// The transaction.
+        txn: Txn,
+    },
     /// Forgets versions that were superseded before `revision`.
     Compact {
         /// The oldest revision that stays readable.

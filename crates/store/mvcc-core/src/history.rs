@@ -6,6 +6,7 @@ use core::mem;
 
 use bytes::Bytes;
 
+use crate::authors::{AuthoredEvent, ReverseBatch};
 use crate::codec::encode_past;
 use crate::keys::Key;
 use crate::keyspace::Keyspace;
@@ -134,6 +135,29 @@ impl Keyspace {
         }
 
         Ok(self.history.collect(range, after, upto, budget))
+    }
+
+    /// The newest changes of the selected keys up to a revision, ignoring compaction; `None` if
+    /// that revision is not above the floor. An empty batch still moves the cursor.
+    pub fn events_backwards(
+        &self,
+        upto: Revision,
+        is_selected: &dyn Fn(&[u8]) -> bool,
+    ) -> Option<ReverseBatch> {
+        let History { changes, floor, .. } = &self.history;
+        if upto <= *floor {
+            return None;
+        }
+
+        let end = changes.partition_point(|change| change.revision <= upto);
+        let start = end.checked_sub(PIECE_CHANGES);
+        let next = start.map_or(*floor, |start| changes[start].revision.previous().max(*floor));
+
+        let scanned = changes.range(..end).rev().take_while(|change| change.revision > next);
+        let events = scanned
+            .filter(|change| is_selected(change.new.key()))
+            .map(|change| AuthoredEvent::new(change.event(), &self.authors, &self.marks));
+        Some(ReverseBatch { events: events.collect(), next })
     }
 
     /// The keys that changed after a revision, in order.
@@ -401,6 +425,11 @@ impl History {
 }
 
 impl Change {
+    /// The revision that made it.
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
     fn event(&self) -> Event {
         let kv = self.new.kv();
         let key = kv.key.clone();

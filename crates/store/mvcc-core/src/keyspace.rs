@@ -4,6 +4,7 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 
+use crate::authors::Authors;
 use crate::cache::{HistoryCache, HistoryLimits};
 use crate::command::{Answer, Command, MAX_LEASE_TTL_SECS, Outcome, Refusal};
 use crate::history::History;
@@ -28,6 +29,7 @@ pub struct Keyspace {
     pub(crate) leases: Leases,
     pub(crate) settings: Settings,
     pub(crate) marks: Marks,
+    pub(crate) authors: Authors,
     /// The memory cost of the latest versions.
     pub(crate) live_bytes: usize,
     /// The number of times that the state was replaced by a snapshot.
@@ -62,6 +64,7 @@ impl Keyspace {
             leases: Leases::default(),
             settings: Settings::default(),
             marks: Marks::default(),
+            authors: Authors::default(),
             live_bytes: 0,
             replaced: 0,
         }
@@ -86,6 +89,14 @@ impl Keyspace {
 
         match command {
             Command::Txn(txn) => self.run_txn(txn).map(Answer::Txn),
+            Command::Authored { author, txn } => {
+                let before = self.revision;
+                let response = self.run_txn(txn)?;
+                if self.revision > before {
+                    self.authors.record(self.revision, author.clone());
+                }
+                Ok(Answer::Txn(response))
+            }
             Command::Compact { revision } => self.compact(*revision),
             Command::LeaseGrant { id, ttl_secs, now } => self.grant(*id, *ttl_secs, *now),
             Command::LeaseRevoke { id } => self.revoke(*id),
@@ -360,6 +371,7 @@ impl Keyspace {
         }
 
         self.marks.forget(self.history.floor());
+        self.authors.forget(self.history.floor());
         self.history.due(releasable, limits.budget)
             || self.history.is_evictable(expired, cache_bytes)
     }

@@ -13,11 +13,13 @@
 //! * `mirror` – following another store; `lease` – leases; `settings` – metadata outside the
 //!   keyspace; `snapshot` – the whole state as a stream of items.
 //! * `time` – revision timestamps; `past` – reconstructing old states; `revert` – restoring them.
-//! * `budget` – the storage quota; `compactor` – auto-compaction.
+//! * `authors` – the author of each revision; `budget` – the storage quota; `compactor` –
+//!   auto-compaction.
 #![no_std]
 
 extern crate alloc;
 
+mod authors;
 mod budget;
 mod cache;
 mod check;
@@ -41,6 +43,7 @@ mod time;
 mod txn;
 mod version;
 
+pub use authors::{AuthorRun, AuthoredEvent, Authors, ReverseBatch};
 pub use cache::{HistoryCache, HistoryLimits};
 pub use check::MAX_TXN_DEPTH;
 pub use codec::CodecError;

@@ -9,6 +9,7 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 
+use crate::authors::AuthorRun;
 use crate::history::History;
 use crate::keyspace::{Keyspace, ReadError};
 use crate::lease::Lease;
@@ -72,6 +73,8 @@ pub enum Item {
     Past(Event),
     /// In a history archive: changes that it leaves out.
     Omitted(Omitted),
+    /// The author of some changes, in a snapshot or a history archive.
+    Author(AuthorRun),
 }
 
 /// The cursor of an incremental snapshot, taken while writes continue.
@@ -196,11 +199,12 @@ impl Keyspace {
                 let batch =
                     self.retained_events(&every_key, *after, walk.meta.revision, PIECE_BYTES);
                 let batch = batch.expect("the history is held");
+                let authors = self.authors.between(*after, batch.next).map(Item::Author);
                 *after = batch.next;
 
                 let change =
                     |e: Event| Item::Change { revision: e.revision, key: e.key, new: e.new };
-                Some(batch.events.into_iter().map(change).collect())
+                Some(batch.events.into_iter().map(change).chain(authors).collect())
             }
         }
     }
@@ -249,6 +253,7 @@ impl Restore {
             Item::Meta(_) => return Err(RestoreError::Meta),
             Item::Past(_) | Item::Omitted(_) => return Err(RestoreError::Order),
             Item::Mark(mark) => state.marks.push(mark),
+            Item::Author(run) => state.authors.push(run),
             Item::Lease { id, ttl_secs } => {
                 state.leases.insert(Lease { id, ttl_secs, deadline: 0, keys: BTreeSet::new() });
             }

@@ -68,7 +68,7 @@ impl Keyspace {
     /// [`Refusal::Compacted`].
     pub fn check_in_memory(&self, command: &Command) -> Result<(), Refusal> {
         match command {
-            Command::Txn(txn) => self.recalls_txn(txn),
+            Command::Txn(txn) | Command::Authored { txn, .. } => self.recalls_txn(txn),
             Command::Under { command, .. } => self.check_in_memory(command),
             _ => Ok(()),
         }

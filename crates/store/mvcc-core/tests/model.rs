@@ -211,6 +211,7 @@ proptest! {
         txn in txn(), id: i64, ttl_secs: i64, now: u64, at: u64,
     ) {
         let commands = [
+            Command::Authored { author: "jane".into(), txn: txn.clone() },
             Command::Txn(txn),
             Command::Compact { revision: Revision(at) },
             Command::LeaseGrant { id: LeaseId(id), ttl_secs, now },

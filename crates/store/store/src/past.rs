@@ -8,8 +8,8 @@ use std::io;
 use std::sync::{Arc, RwLock};
 
 use knarr_mvcc_core::{
-    EventBatch, Item, KeyRange, KeyValue, Keyspace, Mark, Meta, Restore, Revision, Segment, Undo,
-    Version,
+    AuthorRun, EventBatch, Item, KeyRange, KeyValue, Keyspace, Mark, Meta, Restore, ReverseBatch,
+    Revision, Segment, Undo, Version,
 };
 
 use crate::archive::{Access, Archive, BEGINNING, ExpiredRenewals, identity_of};
@@ -133,6 +133,26 @@ impl Past {
     /// The timestamps of the revisions in memory.
     pub fn marks(&self) -> Vec<Mark> {
         read_lock(&self.keyspace).marks().iter().collect()
+    }
+
+    /// The authors of the revisions in memory.
+    pub fn authors(&self) -> Vec<AuthorRun> {
+        let keyspace = read_lock(&self.keyspace);
+        keyspace.authors().between(keyspace.floor(), keyspace.revision()).collect()
+    }
+
+    /// A revision's author; `None` if it was not recorded.
+    ///
+    /// # Errors
+    /// [`PastError`].
+    pub fn author_of(&self, revision: Revision) -> Result<Option<Arc<str>>, PastError> {
+        let keyspace = read_lock(&self.keyspace);
+        if revision > keyspace.floor() {
+            return Ok(keyspace.authors().of(revision));
+        }
+
+        drop(keyspace);
+        self.archive()?.author_of(revision)
     }
 
     /// The current state as a snapshot in etcd's format.
@@ -327,6 +347,23 @@ impl Past {
         match in_memory {
             Ok(batch) => Ok(batch),
             Err(_) => self.archive()?.events(range, after, upto.min(floor), budget, expired),
+        }
+    }
+
+    /// The newest changes of the selected keys up to a revision, with their authors and times;
+    /// `None` where the history begins. Archived renewals are left out.
+    ///
+    /// # Errors
+    /// [`PastError`].
+    pub fn events_backwards(
+        &self,
+        upto: Revision,
+        is_selected: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Option<ReverseBatch>, PastError> {
+        let in_memory = read_lock(&self.keyspace).events_backwards(upto, is_selected);
+        match (in_memory, &self.archive) {
+            (None, Some(archive)) => archive.events_backwards(upto, is_selected),
+            (in_memory, _) => Ok(in_memory),
         }
     }
 

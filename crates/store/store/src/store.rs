@@ -419,9 +419,37 @@ impl Store {
     /// [`StoreError`]; after `Failed` and `Unknown` the outcome is unknown, after all others
     /// nothing happened.
     pub async fn txn(&self, txn: Txn) -> Result<TxnResponse, StoreError> {
-        match self.command(Command::Txn(txn)).await? {
+        self.txn_by(None, txn).await
+    }
+
+    /// As [`Store::txn`], and records the author if [`Store::records_authors`].
+    ///
+    /// # Errors
+    /// As [`Store::txn`].
+    pub async fn txn_by(
+        &self,
+        author: Option<Arc<str>>,
+        txn: Txn,
+    ) -> Result<TxnResponse, StoreError> {
+        let command = match author {
+            Some(author) if self.records_authors() => Command::Authored { author, txn },
+            _ => Command::Txn(txn),
+        };
+
+        match self.command(command).await? {
             Answer::Txn(response) => Ok(response),
             other => unreachable!("a transaction answered {other:?}"),
+        }
+    }
+
+    /// False with an external etcd, and in a group until all its members can read authors.
+    pub fn records_authors(&self) -> bool {
+        match &self.shared.backend {
+            Backend::Log(log) if log.group.is_some() => {
+                self.read(|keyspace, _| group::agreed(keyspace)) >= Some(group::KNOWS_AUTHORS)
+            }
+            Backend::Log(_) => true,
+            Backend::External(_) => false,
         }
     }
 

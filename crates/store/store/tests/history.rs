@@ -59,9 +59,13 @@ impl Rig {
 
     /// Commits a transaction, and leaves background jobs pending.
     fn commit(&mut self, success: Vec<Op>) {
+        self.commit_by(None, success);
+    }
+
+    fn commit_by(&mut self, author: Option<Arc<str>>, success: Vec<Op>) {
         let txn = Txn { success, ..Txn::default() };
         self.model.apply(0, &Command::Txn(txn.clone())).unwrap();
-        let mut write = Box::pin(tokio::task::unconstrained(self.store.txn(txn)));
+        let mut write = Box::pin(tokio::task::unconstrained(self.store.txn_by(author, txn)));
         assert!(write.poll_unpin(&mut Context::from_waker(Waker::noop())).is_pending());
         while self.pump.step() {}
         write.now_or_never().unwrap().unwrap();
@@ -425,5 +429,44 @@ fn time_is_refused_while_later_revisions_are_dated_in_the_future() {
         let refused = past.revision_at(now - 1000, now);
         assert!(matches!(refused, Err(PastError::ClockWasAhead { after, .. }) if after == last));
         assert_eq!(past.revision_at(DAY + 5000, now).unwrap(), Revision(last.0 - 5));
+    }
+}
+
+#[test]
+fn backward_scan_has_every_author_from_memory_and_archive_after_crashes() {
+    let mut rng = Random(1);
+    let mut rig = Rig::new(config());
+    let mut expected = Vec::new();
+
+    for round in 1..=900 {
+        let author = [None, Some("jane"), Some("joe")][rng.below(3) as usize].map(Arc::<str>::from);
+        let key = random_key(&mut rng);
+        rig.commit_by(author.clone(), vec![put(key.clone(), 600)]);
+        if key.starts_with(PODS) {
+            expected.push((rig.model.revision(), author));
+        }
+
+        // A transaction that writes nothing must not claim the previous revision.
+        rig.commit_by(Some("nobody".into()), vec![delete("absent".into())]);
+        if round % 200 == 0 {
+            rig.crash(&mut rng, config());
+        }
+        rig.settle();
+    }
+    assert!(rig.bytes("hist-") > 0);
+
+    let past = rig.store.past();
+    let is_pod = |key: &[u8]| key.starts_with(PODS.as_bytes());
+    let mut found = Vec::new();
+    let mut cursor = past.newest();
+    while let Some(batch) = past.events_backwards(cursor, &is_pod).unwrap() {
+        found.extend(batch.events.into_iter().map(|it| (it.event.revision, it.author)));
+        cursor = batch.next;
+    }
+
+    found.reverse();
+    assert_eq!(found, expected);
+    for (revision, author) in expected {
+        assert_eq!(past.author_of(revision).unwrap(), author);
     }
 }

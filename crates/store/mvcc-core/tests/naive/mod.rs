@@ -86,7 +86,7 @@ impl Model {
         let (revision, _) = self.now();
 
         match command {
-            Command::Txn(txn) => self.txn(txn).map(Answer::Txn),
+            Command::Txn(txn) | Command::Authored { txn, .. } => self.txn(txn).map(Answer::Txn),
             Command::Compact { revision: at } if *at <= self.aside.compacted => {
                 Err(Refusal::Compacted(self.aside.compacted))
             }

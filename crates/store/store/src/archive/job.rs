@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Arc, RwLock};
 use std::time::Instant;
 
-use knarr_mvcc_core::{Item, Keyspace, Mark, Piece, Revision, Selection};
+use knarr_mvcc_core::{Authors, Item, Keyspace, Mark, Piece, Revision, Selection};
 
 use super::Archive;
 use super::series::{Added, Series};
@@ -71,7 +71,7 @@ impl ArchiveJob {
     }
 }
 
-/// Encodes a piece's time marks and changes. Returns the time of its first change.
+/// Encodes a piece's time marks, authors and changes. Returns the time of its first change.
 fn write_piece(
     keyspace: &Keyspace,
     after: Revision,
@@ -95,6 +95,17 @@ fn write_piece(
     }
     if let Some(mark) = preceding {
         write_mark(mark);
+    }
+
+    // Only those of the selected changes: the authors of renewals expire with them.
+    let mut authors = Authors::default();
+    for change in &piece.changes {
+        if let Some(author) = keyspace.authors().of(change.revision()) {
+            authors.record(change.revision(), author);
+        }
+    }
+    for author in authors.between(after, piece.upto).map(Item::Author) {
+        write_item(out, |out| author.encode_to(out));
     }
 
     if let Some(omitted) = piece.omitted.clone() {

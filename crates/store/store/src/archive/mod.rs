@@ -14,7 +14,9 @@ mod series;
 use std::io;
 use std::sync::Arc;
 
-use knarr_mvcc_core::{Event, EventBatch, KeyRange, Revision, Segment};
+use knarr_mvcc_core::{
+    AuthoredEvent, Event, EventBatch, KeyRange, ReverseBatch, Revision, Segment,
+};
 
 use crate::config::{ArchiveConfig, Identity};
 use crate::disk::Disk;
@@ -180,6 +182,37 @@ impl Archive {
             batch.next = to;
         }
         Ok(batch)
+    }
+
+    /// The newest changes of the selected keys up to a revision, without renewals; `None` if the
+    /// archive begins later.
+    pub(crate) fn events_backwards(
+        &self,
+        upto: Revision,
+        is_selected: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Option<ReverseBatch>, PastError> {
+        let Some(next) = self.changes.seek_point_before(upto) else { return Ok(None) };
+        let mut chunks = self.changes.chunks(next)?;
+        let mut events = Vec::new();
+
+        loop {
+            let chunk = chunks.read(&mut |revision, key| revision <= upto && is_selected(key))?;
+            let chunk = chunk.ok_or_else(|| ends_before(upto))?;
+            for event in chunk.events {
+                events.push(AuthoredEvent::new(event, &chunk.authors, &chunk.marks));
+            }
+
+            if chunk.upto >= upto {
+                events.reverse();
+                return Ok(Some(ReverseBatch { events, next }));
+            }
+        }
+    }
+
+    /// The author of an archived revision that is no renewal.
+    pub(crate) fn author_of(&self, revision: Revision) -> Result<Option<Arc<str>>, PastError> {
+        let chunk = self.changes.chunks(revision.previous())?.read(&mut |_, _| false)?;
+        Ok(chunk.and_then(|chunk| chunk.authors.of(revision)))
     }
 
     /// All renewals of a range with `after < revision <= upto`.

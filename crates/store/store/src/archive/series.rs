@@ -1,13 +1,13 @@
 //! One series of history files: appending, retention and reading.
 //!
 //! `<prefix><first revision>` is a header and records as in the log. Each payload is a run of items
-//! as in a checkpoint: the marks that timestamp the changes, then the changes with their previous
+//! as in a checkpoint: the time marks and the authors, then the changes with their previous
 //! values. A record covers the revisions above its term, up to its index.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use knarr_mvcc_core::{Event, Item, Marks, Omitted, Revision};
+use knarr_mvcc_core::{Authors, Event, Item, Marks, Omitted, Revision};
 use knarr_os::sync::lock;
 
 use super::{Access, BEGINNING};
@@ -68,6 +68,7 @@ struct HistoryFile {
 pub(super) struct Chunk {
     pub(super) upto: Revision,
     pub(super) marks: Marks,
+    pub(super) authors: Authors,
     /// The changes that passed the filter.
     pub(super) events: Vec<Event>,
     pub(super) omitted: Option<Omitted>,
@@ -384,6 +385,14 @@ impl Series {
         Ok(Chunks { series: self, entries: entries.into_iter(), reader: None, after })
     }
 
+    /// The nearest revision below `revision` after which a read can begin without skipping records.
+    pub(super) fn seek_point_before(&self, revision: Revision) -> Option<Revision> {
+        let files = self.lock();
+        let file = files.entries.iter().rfind(|file| file.after < revision)?;
+        let later = file.offsets.partition_point(|(after, _)| *after < revision);
+        Some(file.offsets[..later].last().map_or(file.after, |(after, _)| *after))
+    }
+
     /// The latest archived revision before a time.
     pub(super) fn before(&self, wall_ms: u64) -> Result<Option<Revision>, PastError> {
         let entries = self.lock().entries.clone();
@@ -567,6 +576,7 @@ impl Reader {
             match Item::decode(bytes).map_err(|error| error.to_string())? {
                 Item::Omitted(omitted) => chunk.omitted = Some(omitted),
                 Item::Mark(mark) => chunk.marks.push(mark),
+                Item::Author(run) => chunk.authors.push(run),
                 Item::Past(event) => chunk.events.push(event),
                 _ => return Err("unexpected item in a history chunk".into()),
             }

@@ -58,7 +58,11 @@ fn add_item(hasher: &mut Sha256, item: Item) {
             let numbers = [kv.create_revision.0, kv.mod_revision.0, kv.version, kv.lease.0 as u64];
             add(hasher, 5, &[&kv.key, &kv.value], &numbers);
         }
-        Item::Change { .. } | Item::Mark(_) | Item::Past(_) | Item::Omitted(_) => {}
+        Item::Change { .. }
+        | Item::Mark(_)
+        | Item::Past(_)
+        | Item::Omitted(_)
+        | Item::Author(_) => {}
     }
 }
 

@@ -228,6 +228,7 @@ impl External {
                 (Answer::LeaseRevoke(etcd_revision), etcd_revision)
             }
             Command::Settings(_)
+            | Command::Authored { .. }
             | Command::Under { .. }
             | Command::Time { .. }
             | Command::Advance { .. } => {

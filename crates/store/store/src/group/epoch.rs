@@ -13,6 +13,8 @@ use knarr_raft_core::{EpochStart, MemberId, Members, Membership};
 pub const KNOWS_ADVANCE: u32 = 2;
 /// The first cluster version whose members compare state hashes.
 pub const KNOWS_HASHES: u32 = 3;
+/// The first cluster version that supports [`Command::Authored`].
+pub const KNOWS_AUTHORS: u32 = 4;
 /// The prefix of the settings that record members' names and addresses, by id.
 pub const MEMBERS: &str = "members/";
 /// The prefix of the settings that mark members whose removal was requested, by id. A marked

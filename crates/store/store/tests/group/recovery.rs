@@ -317,6 +317,25 @@ fn no_hash_is_sent_before_all_members_support_version_3() {
 }
 
 #[test]
+fn authors_are_replicated_only_once_all_members_support_version_4() {
+    let mut world = Simulation::new(0, &[Role::Voter; 3], ReadMode::Index);
+
+    for (version, expected) in [(3, None), (4, Some("jane"))] {
+        agree(&mut world, version);
+        let put = Op::Put { key: "authored".into(), value: "1".into(), lease: LeaseId(0) };
+        let txn = Txn { success: vec![put], ..Txn::default() };
+        let store = world.store(2);
+        let revision = world.wait(store.txn_by(Some("jane".into()), txn)).unwrap().revision;
+        world.settle(10 * ELECTION);
+
+        for member in 1..=3 {
+            let author = world.store(member).past().author_of(revision).unwrap();
+            assert_eq!(author.as_deref(), expected);
+        }
+    }
+}
+
+#[test]
 fn member_too_old_for_its_group_is_refused_before_any_write() {
     let mut world = Simulation::new(0, &[Role::Voter; 3], ReadMode::Index);
     agree(&mut world, 3);
