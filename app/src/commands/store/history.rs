@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use knarr_backup::history::{Encoding, ManagedFields, diff, log, past, show};
+use knarr_backup::history::{Encoding, ManagedFields, Users, diff, log, past, show};
 use knarr_diagnosis_core::{StoreKey, TargetError, store_keys};
 use knarr_json_core::Value;
 use knarr_process::fatal::Fatal;
@@ -19,6 +19,9 @@ pub(crate) enum HistoryCommand {
         /// Time range [default: all retained history].
         #[arg(long, value_name = "MOMENT[..MOMENT]", allow_hyphen_values = true)]
         at: Option<String>,
+        /// Also show the user who made each change.
+        #[arg(long)]
+        show_users: bool,
         #[command(flatten)]
         place: HistoryFlags,
     },
@@ -70,6 +73,7 @@ impl HistoryFlags {
         // Not an error: the namespace may come from the environment or the configuration file.
         if self.namespace.is_some() && self.keys.is_empty() {
             eprintln!("--namespace has no effect without a kind, such as pods or deploy/web");
+            eprintln!("`knarr history -n NAMESPACE` lists the edits of a whole namespace");
         }
         // An unreadable store is reported by the query that follows.
         let definitions = LazyCell::new(|| self.definitions().unwrap_or_default());
@@ -107,7 +111,10 @@ pub(crate) fn run(command: HistoryCommand) -> Result<(), Fatal> {
 
     let out = &mut io::BufWriter::new(io::stdout().lock());
     let matched = match &command {
-        HistoryCommand::Log { at, .. } => log(data, &keys, at.as_deref().unwrap_or_default(), out),
+        HistoryCommand::Log { at, show_users, .. } => {
+            let users = if *show_users { Users::Show } else { Users::Hide };
+            log(data, &keys, at.as_deref().unwrap_or_default(), users, out)
+        }
         HistoryCommand::Show { at, output, .. } => {
             show(data, &keys, at.as_deref(), (*output).into(), out)
         }

@@ -1,12 +1,14 @@
 //! The default RBAC roles and bindings, parsed from `data/rbac*.txt`.
 
 use alloc::borrow::ToOwned;
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{Feature, Features};
 use knarr_json_core::{Value, json};
+use spin::Once;
 
 use crate::rbac::Rule;
 
@@ -19,6 +21,27 @@ const GATED_RBAC: [(Feature, &str); 2] = [
     (Feature::PodCertificateRequest, include_str!("../data/rbac_pod_certificate_request.txt")),
 ];
 const API: &str = "rbac.authorization.k8s.io";
+
+/// Whether a user is a component of the control plane, a built-in controller or a kubelet.
+pub fn is_controller(user: &str) -> bool {
+    static ACCOUNTS: Once<BTreeSet<&str>> = Once::new();
+    const COMPONENTS: [&str; 4] = [
+        "system:apiserver",
+        "system:kube-controller-manager",
+        "system:kube-proxy",
+        "system:kube-scheduler",
+    ];
+
+    let Some(account) = user.strip_prefix("system:serviceaccount:kube-system:") else {
+        return COMPONENTS.contains(&user) || user.starts_with("system:node:");
+    };
+    let accounts = ACCOUNTS.call_once(|| {
+        let tables = GATED_RBAC.into_iter().map(|(_, table)| table).chain([RBAC]);
+        let words = tables.flat_map(str::split_whitespace);
+        words.filter_map(|word| word.strip_prefix("ServiceAccount:kube-system/")).collect()
+    });
+    accounts.contains(account)
+}
 
 /// The RBAC objects of the tables. A role that is named again gets more rules.
 pub fn objects(features: Features) -> Vec<Value> {

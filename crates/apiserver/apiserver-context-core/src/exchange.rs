@@ -10,10 +10,11 @@ use bytes::Bytes;
 use knarr_api_core::IoError;
 use knarr_api_core::Status;
 use knarr_flowcontrol_core::Flow;
-use knarr_mvcc_core::{KeyRange, Txn, TxnResponse};
+use knarr_mvcc_core::{KeyRange, Revision, Txn, TxnResponse};
 use spin::Mutex;
 
 use crate::authz_webhook::{Question, Verdict};
+use crate::changes::{ChangeBatch, ChangeQuery};
 use crate::context::Context;
 use crate::credential::{Claims, Credential};
 use crate::history::{Moment, PastRange, PastRefusal};
@@ -71,6 +72,10 @@ pub enum Ask {
         /// Whether compacted revisions may be returned, if they are still on disk.
         compacted: bool,
     },
+    /// Resolve a point in time to a revision that the history has.
+    Revision(Moment),
+    /// Read the history backwards.
+    Changes(ChangeQuery),
 }
 
 /// A decoded request body.
@@ -111,6 +116,10 @@ pub enum Answer {
     Paused,
     /// The past state, or why it is unavailable.
     Past(Result<PastRange, PastRefusal>),
+    /// The revision, or why it is unavailable.
+    Revision(Result<Revision, PastRefusal>),
+    /// The changes, or why they are unavailable.
+    Changes(Result<ChangeBatch, PastRefusal>),
 }
 
 /// The state that a request and the shell share.
@@ -121,6 +130,7 @@ struct Slots {
     ctx: Option<Context>,
     asked: Option<Ask>,
     answer: Option<Answer>,
+    author: Option<Arc<str>>,
 }
 
 /// A request's side of the exchange.
@@ -153,6 +163,16 @@ impl Exchange {
     /// The current state. A copy that is held across an `await` is stale.
     pub fn context(&self) -> Context {
         self.slots.lock().ctx.clone().expect("a call is polled with a ctx")
+    }
+
+    /// Sets the author of the request's commits, in its stored form.
+    pub fn set_author(&self, author: Arc<str>) {
+        self.slots.lock().author = Some(author);
+    }
+
+    /// See [`Self::set_author`].
+    pub fn author(&self) -> Option<Arc<str>> {
+        self.slots.lock().author.clone()
     }
 
     async fn ask(&self, ask: Ask) -> Answer {
@@ -250,6 +270,18 @@ impl Exchange {
     pub async fn quota_turn(&self, namespace: &str) {
         let ask = Ask::QuotaTurn(namespace.into());
         let Answer::Paused = self.ask(ask).await else { wrong_answer() };
+    }
+
+    /// See [`Ask::Revision`].
+    pub async fn revision(&self, at: Moment) -> Result<Revision, PastRefusal> {
+        let Answer::Revision(found) = self.ask(Ask::Revision(at)).await else { wrong_answer() };
+        found
+    }
+
+    /// See [`Ask::Changes`].
+    pub async fn changes(&self, query: ChangeQuery) -> Result<ChangeBatch, PastRefusal> {
+        let Answer::Changes(found) = self.ask(Ask::Changes(query)).await else { wrong_answer() };
+        found
     }
 
     /// See [`Ask::Past`].

@@ -6,6 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::Status;
 use knarr_mvcc_core::{Compacted, Event, KeyRange, KeyValue, ReadError, Revision};
 
 use crate::object::{Snapshot, Storage};
@@ -82,6 +83,19 @@ pub enum PastRefusal {
     Future(Revision),
     /// Files cannot be read.
     Failed(String),
+}
+
+impl From<PastRefusal> for Status {
+    fn from(refusal: PastRefusal) -> Self {
+        match refusal {
+            PastRefusal::Gone(message) => Self::expired(message),
+            PastRefusal::Future(newest) => Self::bad_request(format!(
+                "that point is in the future: the newest revision is {}",
+                newest.0
+            )),
+            PastRefusal::Failed(message) => Self::internal(message),
+        }
+    }
 }
 
 impl PastRange {

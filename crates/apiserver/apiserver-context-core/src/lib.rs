@@ -12,6 +12,7 @@ pub mod api_services;
 pub mod attributes;
 pub mod authz;
 pub mod authz_webhook;
+pub mod changes;
 pub mod config;
 mod context;
 mod conversion_webhook;

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use knarr_api_core::{Catalog, FieldSelector, Kind, Method, ObjectKey, RequestAttributes, Status};
 use knarr_audit_core::Trail;
 use knarr_gostd_core::percent;
+use knarr_history_core::{DIFF_PATH, TIMELINE_PATH};
 use knarr_json_core::Value;
 use knarr_mvcc_core::Revision;
 
@@ -73,11 +74,16 @@ impl Request {
         first.is_some_and(|first| percent::decode(first).starts_with("api"))
     }
 
+    /// Whether it is a request to the history API.
+    pub fn is_for_history(&self) -> bool {
+        self.path == TIMELINE_PATH || self.path == DIFF_PATH
+    }
+
     /// Whether a possibly stale state at `have` can serve this request. That holds for reads that
     /// name an older revision, and for pages about the process, which show no objects. Every other
     /// request must see all earlier writes, if only for its authorization.
     pub fn accepts_stale(&self, have: Revision) -> bool {
-        if self.path.starts_with("/at/") || !self.at.is_empty() {
+        if self.path.starts_with("/at/") || !self.at.is_empty() || self.is_for_history() {
             return false;
         }
         if !self.is_for_api() {

@@ -3,24 +3,26 @@
 //! Invariant: a request's body is read only after the request is authorized. Each read takes the
 //! keyspace lock by itself, so no request blocks the writes of others.
 
+use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::String;
 
-use knarr_api_core::{Kind, Reason, Status};
+use knarr_api_core::{Kind, Method, Reason, Status};
 use knarr_apiserver_context_core::proxy::{TUNNEL_PATH, WATCH_STREAM_PATH};
 use knarr_apiserver_context_core::rbac::Attributes;
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
 use knarr_apiserver_context_core::{Exchange, User, usage};
 use knarr_flowcontrol_core::Flow;
 use knarr_gostd_core::duration::parse_nanos;
+use knarr_history_core::Author;
 
 use crate::read::{self, Rendering};
 use crate::request_labels::RequestLabels;
 use crate::response::{Body, Response};
 use crate::watch::WatchStart;
 use crate::{
-    aggregation, audit, auth, bindings, discovery, flow, impersonation, multiplex, past, pod_facts,
-    projection, resource_metrics, tunnel, write,
+    aggregation, audit, auth, bindings, discovery, flow, history, impersonation, multiplex, past,
+    pod_facts, projection, resource_metrics, tunnel, write,
 };
 
 /// The limit on restarts of a request to fetch more authorization webhook results.
@@ -92,7 +94,8 @@ async fn authenticate_request(
     Ok((info, user))
 }
 
-/// The impersonated user, or the authenticated one if the request does not impersonate.
+/// The impersonated user, or the authenticated one if the request does not impersonate. Both
+/// become the author of its writes.
 async fn resolve_impersonation(
     exchange: &Exchange,
     request: &Request,
@@ -102,13 +105,23 @@ async fn resolve_impersonation(
     let as_log = pod_facts::as_log(info);
     let wanted = Attributes::of(as_log.as_ref().unwrap_or(info));
 
-    loop {
+    let impersonated = loop {
         let headers = &request.impersonate;
         let impersonated = impersonation::impersonate(&exchange.context(), &user, headers, &wanted);
         if !exchange.resolve_verdicts().await {
-            return Ok(impersonated?.unwrap_or(user));
+            break impersonated?;
         }
+    };
+
+    if request.method != Method::Get {
+        let author = Author {
+            user: &user.name,
+            impersonated: impersonated.as_ref().map(|it| it.name.as_str()),
+            is_status: info.subresource == "status",
+        };
+        exchange.set_author(author.encode());
     }
+    Ok(impersonated.unwrap_or(user))
 }
 
 /// Authorizes a request and dispatches it.
@@ -118,6 +131,11 @@ async fn authorize_and_dispatch(
     info: RequestInfo,
     user: &User,
 ) -> Result<Response, Status> {
+    // The history API authorizes each object instead of its own path.
+    if request.is_for_history() && !auth::is_anonymous(user) {
+        return Box::pin(history::serve(exchange, request, &info, user)).await;
+    }
+
     let as_log = pod_facts::as_log(&info);
     let is_facts = as_log.is_some() && info.verb == "get" && request.at.is_empty();
     // Any other request for facts is refused as it is for a log.

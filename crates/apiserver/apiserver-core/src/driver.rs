@@ -75,6 +75,11 @@ impl<T> Call<T> {
         &self.audit
     }
 
+    /// The author that the store records for the request's commits.
+    pub fn author(&self) -> Option<Arc<str>> {
+        self.exchange.author()
+    }
+
     /// Runs until the next IO request or the end. `answer` is the result of the previous one.
     pub fn step(&mut self, ctx: Context, answer: Option<Answer>) -> Step<T> {
         let audit = self.audit.clone();

@@ -179,13 +179,8 @@ impl Lookup<'_> {
         });
 
         past.map_err(|refusal| match refusal {
-            PastRefusal::Gone(message) if is_time_travel => Status::expired(message),
-            PastRefusal::Gone(_) => read::gone_list(self.info),
-            PastRefusal::Future(newest) => Status::bad_request(format!(
-                "that point is in the future: the newest revision is {}",
-                newest.0
-            )),
-            PastRefusal::Failed(message) => Status::internal(message),
+            PastRefusal::Gone(_) if !is_time_travel => read::gone_list(self.info),
+            refusal => refusal.into(),
         })
     }
 

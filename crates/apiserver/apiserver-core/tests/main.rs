@@ -16,6 +16,7 @@ mod query_parameters;
 mod replaced_node;
 mod stored_by_releases;
 mod takeover;
+mod timeline;
 mod tunnel;
 mod unauthenticated;
 mod updates;

@@ -4,6 +4,7 @@ use knarr_apiserver_core::{Body, Method};
 use knarr_json_core::json;
 
 use crate::cluster::{Cluster, ScriptRequest};
+use crate::timeline::timeline;
 
 const SECRETS: &str = "/api/v1/namespaces/shop/secrets";
 
@@ -57,11 +58,21 @@ fn only_cluster_wide_readers_see_an_earlier_namespace_of_the_same_name() {
         for target in [
             format!("/at/{revision}{SECRETS}/db"),
             format!("/at/{revision}{SECRETS}"),
+            format!("/history/diff?resource=secrets&namespace=shop&name=db&since={revision}"),
             format!("{SECRETS}?resourceVersion={revision}&resourceVersionMatch=Exact"),
             format!("{SECRETS}?watch=1&resourceVersion={}", revision - 1),
         ] {
             assert_eq!(is_served(&mut cluster, "tenant", &target), is_own, "{target}");
             assert!(is_served(&mut cluster, "auditor", &target), "{target}");
         }
+    }
+
+    for query in ["", "namespace=shop&show=all", "resource=secrets&namespace=shop&name=db"] {
+        let mut revisions = |user: &str| {
+            let entries = timeline(&mut cluster, user, query).entries;
+            Vec::from_iter(entries.iter().map(|entry| entry.revision))
+        };
+        assert_eq!(revisions("tenant"), [current], "{query}");
+        assert_eq!(revisions("auditor"), [current, former + 1, former], "{query}");
     }
 }

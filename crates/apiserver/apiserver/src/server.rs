@@ -426,7 +426,8 @@ impl Server {
         batch: &mut Batch,
     ) -> Response {
         // A corrupt member serves no objects, even for stale reads.
-        let shows_objects = request.is_for_api() || request.path == frames::PATH;
+        let shows_objects =
+            request.is_for_api() || request.is_for_history() || request.path == frames::PATH;
         let is_withheld = shows_objects && self.store.is_corrupt();
         let is_remote = !matches!(request.credential, Credential::Component(_));
 
@@ -520,7 +521,8 @@ impl Server {
                     Answer::Seat(if timer.is_rejected { Err(()) } else { Ok(()) })
                 }
                 Step::Ask(Ask::Commit(txn)) => {
-                    let response = self.commit(txn).await?;
+                    let author = call.author();
+                    let response = self.commit(author, txn).await?;
                     if !response.succeeded {
                         drop(quota_turn.take());
                     }
@@ -574,6 +576,10 @@ impl Server {
                 let from = (&self.store, self.encryption.as_ref());
                 Answer::Past(past::read(from, range, at, limit, compacted).await)
             }
+            Ask::Revision(at) => Answer::Revision(past::revision(&self.store, at).await),
+            Ask::Changes(query) => {
+                Answer::Changes(past::changes(&self.store, self.encryption.as_ref(), query).await)
+            }
             Ask::Body | Ask::Seat(..) | Ask::Commit(_) | Ask::QuotaTurn(_) | Ask::Yield => {
                 unreachable!("the request's own loop answers it")
             }
@@ -594,10 +600,16 @@ impl Server {
         Some((Credential::Component(user?), server_audiences))
     }
 
-    async fn commit(&self, mut txn: Txn) -> Result<TxnResponse, StoreError> {
-        let Some(encryption) = &self.encryption else { return self.store.txn(txn).await };
+    async fn commit(
+        &self,
+        author: Option<Arc<str>>,
+        mut txn: Txn,
+    ) -> Result<TxnResponse, StoreError> {
+        let Some(encryption) = &self.encryption else {
+            return self.store.txn_by(author, txn).await;
+        };
         encryption.seal(&mut txn).map_err(|why| StoreError::Encryption(why.into()))?;
-        let mut response = self.store.txn(txn).await?;
+        let mut response = self.store.txn_by(author, txn).await?;
         encryption.open_response(&mut response);
         Ok(response)
     }

@@ -69,10 +69,11 @@ impl Cluster {
     /// The server has no history, or refuses that point in time.
     pub async fn at(&self, moment: &str, namespace: &str) -> Result<Self, Error> {
         self.check_history().await?;
-        let target = format!("/at/{}{}", encoded(moment), probe(namespace));
+        let resolved = knarr_os::clock::resolve_time_of_day(moment);
+        let target = format!("/at/{}{}", encoded(&resolved), probe(namespace));
         let (at, time) = match self.get(&target).await? {
             Ok((list, time)) => (text(&list, "/metadata/resourceVersion").into(), time),
-            Err(status) if status.code == 403 => (moment.into(), moment.parse().ok()),
+            Err(status) if status.code == 403 => (resolved.clone(), resolved.parse().ok()),
             Err(status) => return Err(refused(status)),
         };
         Ok(Self { moment: Some(Moment { given: moment.into(), at, time }), ..self.clone() })

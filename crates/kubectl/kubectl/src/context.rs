@@ -87,7 +87,8 @@ impl<'a> Context<'a> {
             plugin.stdin_in_use = self.flags.reads_stdin().then(|| reader.to_owned());
         }
         if self.flags.has("at") {
-            let moment = percent::encode(self.flags.text("at"), ":+");
+            let moment = knarr_os::clock::resolve_time_of_day(self.flags.text("at"));
+            let moment = percent::encode(&moment, ":+");
             config.server = format!("{}{PAST}{moment}", config.server.trim_end_matches('/'));
         }
 

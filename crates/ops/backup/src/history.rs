@@ -1,8 +1,6 @@
 //! Reads a store's history from its data directory, without changing it. A server may be running;
 //! every acknowledged write is visible.
 
-mod diff;
-
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::Path;
@@ -11,7 +9,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jiff::Timestamp;
 use knarr_apiserver_core::{Moment, pieces};
+use knarr_history_core::{Author, fields};
 use knarr_json_core::Value;
+use knarr_os::clock::resolve_time_of_day;
 use knarr_store::mvcc::{Event, Item, KeyRange, KeyValue, Revision};
 use knarr_store::{Clock as _, ExpiredRenewals, Past, PastError, ReadDisk, SystemClock};
 
@@ -92,7 +92,9 @@ fn resolve(past: &Past, text: &str) -> Result<Revision, Error> {
 fn resolve_moment(past: &Past, text: &str) -> Result<(Revision, Option<u64>), Error> {
     let now_ms = SystemClock::default().wall();
     let now = i64::try_from(now_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-    match Moment::parse(text, now.unwrap_or(Timestamp::MAX)).map_err(Error::History)? {
+    match Moment::parse(&resolve_time_of_day(text), now.unwrap_or(Timestamp::MAX))
+        .map_err(Error::History)?
+    {
         Moment::Revision(at) if at > past.newest() => Err(PastError::Future(past.newest()).into()),
         Moment::Revision(at) => Ok((at, None)),
         Moment::Time(time) => {
@@ -145,7 +147,13 @@ fn mark_matches(matched: &mut Matched, ranges: &[KeyRange], key: &[u8]) -> bool 
 }
 
 /// Writes one line per change in the range `at`: revision, time, verb and key.
-pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Result<Matched, Error> {
+pub fn log(
+    data: &Path,
+    keys: &[String],
+    at: &str,
+    users: Users,
+    out: &mut impl Write,
+) -> Result<Matched, Error> {
     let past = past(data)?;
     let (from, to) = resolve_range(&past, at)?;
     let ranges = ranges(keys);
@@ -174,7 +182,12 @@ pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Resu
             }
             let time = format_time(past.time_of(event.revision)?);
             let key = String::from_utf8_lossy(&event.key);
-            writeln!(out, "{:<10} {time:<20} {:<6} {key}", event.revision.0, verb(event))?;
+            write!(out, "{:<10} {time:<20} {:<6} {key}", event.revision.0, verb(event))?;
+            if users == Users::Show {
+                let author = past.author_of(event.revision)?;
+                write!(out, " {}", Author::parse(author.as_deref().unwrap_or("-")))?;
+            }
+            writeln!(out)?;
         }
         cursor = batch.next;
     }
@@ -185,7 +198,7 @@ pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Resu
 pub fn changes_after(data: &Path, since: u64, out: &mut impl Write) -> Result<usize, Error> {
     let mut lines = Vec::new();
     if past(data)?.newest().0 > since {
-        log(data, &[], &since.to_string(), &mut lines)?;
+        log(data, &[], &since.to_string(), Users::Hide, &mut lines)?;
     }
     out.write_all(&lines)?;
     Ok(lines.iter().filter(|byte| **byte == b'\n').count())
@@ -319,8 +332,17 @@ fn write_changes(
     let is_shown = |line: &&String| {
         managed == ManagedFields::Show || !line.starts_with("metadata.managedFields")
     };
-    let lines = diff::fields(&old_tree, &new_tree);
+    let lines = fields::lines(&old_tree, &new_tree);
     lines.iter().filter(is_shown).try_for_each(|line| writeln!(out, "    {line}"))
+}
+
+/// Whether [`log`] ends each line with the user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Users {
+    /// It does, or with `-` if none was recorded.
+    Show,
+    /// The line ends with the key.
+    Hide,
 }
 
 /// Whether [`diff`] includes `metadata.managedFields`.

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{Feature, Features, ObjectKey};
 use knarr_apiserver_core::{
-    Answer, Ask, Body, Call, Claims, Config, Context, Credential, Method, Moment, PastRange,
-    PastRefusal, Question, Request, ResourceMetrics, Response, Snapshot, Step, Storage, Usage,
-    User, Verdict, Views, WatchSpec, WatchStart, WebhookRequest, WebhookResponse, bootstrap,
-    choose_plugins,
+    Answer, Ask, Body, Call, ChangeBatch, ChangeQuery, Claims, Config, Context, Credential, Method,
+    Moment, PastRange, PastRefusal, Question, Request, ResourceMetrics, Response, Snapshot, Step,
+    Storage, Usage, User, Verdict, Views, WatchSpec, WatchStart, WebhookRequest, WebhookResponse,
+    bootstrap, choose_plugins,
 };
 use knarr_audit_core::{Origin, Trail};
 use knarr_json_core::{Value, json};
@@ -148,6 +148,10 @@ pub struct Cluster {
     index: u64,
     watch: Option<(WatchSpec, Revision)>,
     asked: Vec<String>,
+    /// The author of the call that was stepped last.
+    author: Option<Arc<str>>,
+    /// False acts like an external etcd.
+    pub records_authors: bool,
     /// Webhook responses, by URL prefix.
     pub webhooks: Vec<(String, Value)>,
     /// The number of request bodies that were read.
@@ -191,6 +195,8 @@ impl Cluster {
             index: 0,
             watch: None,
             asked: Vec::new(),
+            author: None,
+            records_authors: true,
             webhooks: Vec::new(),
             bodies: 0,
             archive: None,
@@ -364,7 +370,7 @@ impl Cluster {
         let views = self.views.clone();
         let config = self.config.clone();
         let seed = scattered(self.seed);
-        call.step(
+        let step = call.step(
             Context {
                 snapshot,
                 views,
@@ -376,12 +382,19 @@ impl Cluster {
                 verdicts: <_>::default(),
             },
             answer,
-        )
+        );
+
+        self.author = call.author().filter(|_| self.records_authors);
+        step
     }
 
     fn commit(&mut self, txn: Txn) -> Answer {
         self.index += 1;
-        match self.keyspace.get().apply(self.index, &Command::Txn(txn)).unwrap() {
+        let command = match self.author.clone() {
+            Some(author) => Command::Authored { author, txn },
+            None => Command::Txn(txn),
+        };
+        match self.keyspace.get().apply(self.index, &command).unwrap() {
             knarr_mvcc_core::Answer::Txn(response) => Answer::Committed(response),
             other => panic!("{other:?}"),
         }
@@ -461,6 +474,11 @@ impl Cluster {
                 Answer::Authorized(questions.iter().map(webhook_verdict).collect())
             }
             Ask::Past { range, at, limit, .. } => Answer::Past(self.look_back(&range, at, limit)),
+            Ask::Revision(at) => {
+                let past = self.look_back(&KeyRange::single("none"), at, 1);
+                Answer::Revision(past.map(|past| past.revision))
+            }
+            Ask::Changes(query) => Answer::Changes(Ok(self.changes(&query))),
             Ask::ResourceMetrics(_) => Answer::ResourceMetrics(self.metrics().into()),
             Ask::Webhooks(requests) => Answer::Webhooks(
                 requests.iter().map(|request| Ok(self.ask_webhook(request)?)).collect(),
@@ -513,6 +531,15 @@ impl Cluster {
         let answer = json!({"kind": "AdmissionReview", "apiVersion": review["apiVersion"],
             "response": response});
         Ok(WebhookResponse { code, body: answer.to_string().into() })
+    }
+
+    fn changes(&self, query: &ChangeQuery) -> ChangeBatch {
+        let piece =
+            self.keyspace.get().events_backwards(query.upto, &|key| query.keys.matches(key));
+        let Some(mut piece) = piece else { return ChangeBatch::default() };
+
+        piece.events.retain(|change| query.selects(change));
+        ChangeBatch { changes: piece.events, next: Some(piece.next), warning: None }
     }
 
     /// Reads the past. A time maps to the revision that equals its Unix seconds.

@@ -1,6 +1,5 @@
 //! `kubectl describe`.
 
-use jiff::tz::TimeZone;
 use knarr_api_core::{ClientError, Reason, Status};
 use knarr_describe_core::{Answers, Events, Request as Lookup};
 use knarr_json_core::{Value, json};
@@ -90,7 +89,7 @@ fn describe(cx: &Context<'_>, object: &Value, events: Events) -> Result<String> 
     let answers: Answers =
         knarr_describe_core::requests(object, events).into_iter().map(answer).collect();
 
-    let now = knarr_os::clock::now().to_zoned(local_zone().unwrap_or(TimeZone::UTC));
+    let now = knarr_os::clock::now().to_zoned(knarr_os::clock::local_zone());
     knarr_describe_core::describe(object, events, &answers, &now).map_err(|error| match &error {
         knarr_describe_core::Error::Request(ClientError::Refused(status)) => {
             knarr_kubectl_core::ServerError::from_status(&status.to_json()).into()
@@ -103,11 +102,4 @@ fn client_error(error: Error) -> ClientError {
     let Error::Server(error) = error else { return ClientError::Unknown(error.text()) };
     let reason = Reason::parse(&error.reason).unwrap_or(Reason::Unknown);
     ClientError::Refused(Status { code: error.code, ..Status::new(reason, error.message) })
-}
-
-/// The zone of `TZ` or `/etc/localtime`, by Go's rules.
-fn local_zone() -> Option<TimeZone> {
-    let name = std::env::var("TZ").unwrap_or_else(|_| "/etc/localtime".to_owned());
-    let file = std::path::Path::new("/usr/share/zoneinfo").join(name.trim_start_matches(':'));
-    TimeZone::tzif(&name, &std::fs::read(file).ok()?).ok()
 }

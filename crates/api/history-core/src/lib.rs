@@ -1,0 +1,23 @@
+//! The history API, for the API server and its clients: the [`Timeline`] of edits, and the [`Diff`]
+//! from which `knarr undo` works.
+#![no_std]
+
+extern crate alloc;
+
+mod author;
+mod diff;
+pub mod fields;
+mod object;
+mod timeline;
+
+pub use author::Author;
+pub use diff::{Diff, ObjectVersions};
+pub use object::{
+    ObjectRef, Scope, configuration, controller_of, is_generated, is_terminating, uid,
+};
+pub use timeline::{Entry, Show, Timeline, TimelineQuery, Verb};
+
+/// The path of a [`Timeline`].
+pub const TIMELINE_PATH: &str = "/history/timeline";
+/// The path of a [`Diff`].
+pub const DIFF_PATH: &str = "/history/diff";

@@ -1,0 +1,136 @@
+//! Names objects, and separates what users write from what the cluster derives.
+
+use alloc::format;
+use alloc::string::String;
+use core::fmt;
+
+use knarr_api_core::encoded;
+use knarr_api_core::json::{items, text};
+use knarr_json_core::Value;
+use serde::{Deserialize, Serialize};
+
+/// The metadata that the API server sets.
+const SERVER_METADATA: [&str; 7] = [
+    "creationTimestamp",
+    "deletionGracePeriodSeconds",
+    "deletionTimestamp",
+    "generation",
+    "managedFields",
+    "resourceVersion",
+    "uid",
+];
+
+/// The objects of a request. An empty field selects all.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Scope {
+    /// The plural with its group: `deployments.apps`.
+    pub resource: String,
+    /// Without a resource, it also selects the Namespace itself.
+    pub namespace: String,
+    /// Needs a resource.
+    pub name: String,
+}
+
+impl Scope {
+    pub(crate) fn query(&self) -> String {
+        let resource = encoded(&self.resource);
+        let namespace = encoded(&self.namespace);
+        format!("resource={resource}&namespace={namespace}&name={}", encoded(&self.name))
+    }
+}
+
+/// An object's type and name. Its kind may no longer be served.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ObjectRef {
+    /// `apps/v1`.
+    pub api_version: String,
+    /// `Deployment`.
+    pub kind: String,
+    /// `deployments`.
+    pub plural: String,
+    /// Empty if it is cluster-scoped.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+}
+
+impl ObjectRef {
+    /// The plural with its group: `deployments.apps`.
+    pub fn resource(&self) -> String {
+        self.with_group(&self.plural)
+    }
+
+    /// The API path of its collection.
+    pub fn collection_path(&self) -> String {
+        let Self { api_version, plural, namespace, .. } = self;
+        let root = if api_version.contains('/') { "apis" } else { "api" };
+        match namespace.as_str() {
+            "" => format!("/{root}/{api_version}/{plural}"),
+            _ => format!("/{root}/{api_version}/namespaces/{namespace}/{plural}"),
+        }
+    }
+
+    /// Its API path.
+    pub fn path(&self) -> String {
+        format!("{}/{}", self.collection_path(), encoded(&self.name))
+    }
+
+    fn with_group(&self, word: &str) -> String {
+        match self.api_version.split_once('/') {
+            Some((group, _)) => format!("{word}.{group}"),
+            None => word.into(),
+        }
+    }
+}
+
+/// As kubectl prints it: `deployment.apps/web`.
+impl fmt::Display for ObjectRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.with_group(&self.kind.to_lowercase()), self.name)
+    }
+}
+
+/// An object without its status and the metadata that the API server sets; null for null.
+pub fn configuration(object: &Value) -> Value {
+    let mut object = object.clone();
+    if let Some(fields) = object.as_object_mut() {
+        fields.remove("status");
+    }
+    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.retain(|key, _| !SERVER_METADATA.contains(&key.as_str()));
+    }
+    object
+}
+
+/// An object's UID; empty for null.
+pub fn uid(object: &Value) -> &str {
+    text(object, "/metadata/uid")
+}
+
+/// Whether an object's deletion has begun.
+pub fn is_terminating(object: &Value) -> bool {
+    !text(object, "/metadata/deletionTimestamp").is_empty()
+}
+
+/// The owner reference of an object's controller.
+pub fn controller_of(object: &Value) -> Option<&Value> {
+    items(object, "/metadata/ownerReferences").find(|owner| owner["controller"] == true)
+}
+
+/// Whether a controller derives an object entirely from others, so that it need not be restored.
+pub fn is_generated(object: &Value) -> bool {
+    let controller = controller_of(object);
+    match (text(object, "/apiVersion"), text(object, "/kind")) {
+        ("v1", "Pod")
+        | ("apps/v1", "ControllerRevision")
+        | ("discovery.k8s.io/v1", "EndpointSlice") => controller.is_some(),
+        ("v1", "Endpoints") => {
+            text(object, "/metadata/labels/endpoints.kubernetes.io~1managed-by")
+                == "endpoint-controller"
+        }
+        ("v1", "ConfigMap") if text(object, "/metadata/name") == "kube-root-ca.crt" => true,
+        // Such as the claim of an ephemeral volume.
+        _ => controller.is_some_and(|owner| owner["kind"] == "Pod"),
+    }
+}

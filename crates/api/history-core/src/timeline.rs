@@ -1,0 +1,167 @@
+//! The timeline: a list of edits, with the user and a short difference of each.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use jiff::Timestamp;
+use knarr_api_core::encoded;
+use knarr_json_core::Value;
+use serde::{Deserialize, Serialize};
+
+use crate::{Author, ObjectRef, Scope, TIMELINE_PATH, configuration, is_terminating};
+
+/// Which writes a timeline has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Show {
+    /// All but status updates and the writes of built-in controllers.
+    #[default]
+    Edits,
+    /// The edits that can be undone, and deletions by anyone.
+    Undoable,
+    /// Every write.
+    All,
+}
+
+impl Show {
+    /// The value of the parameter `show`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Edits => "edits",
+            Self::Undoable => "undoable",
+            Self::All => "all",
+        }
+    }
+
+    /// The inverse of [`Self::name`]. An empty name is the default.
+    pub fn parse(name: &str) -> Option<Self> {
+        let choices = [Self::Edits, Self::Undoable, Self::All];
+        choices.into_iter().find(|show| name.is_empty() || show.name() == name)
+    }
+}
+
+/// A request for a [`Timeline`].
+#[derive(Clone, Debug, Default)]
+pub struct TimelineQuery {
+    /// The objects.
+    pub scope: Scope,
+    /// The kinds of writes.
+    pub show: Show,
+    /// Only writes after this moment; empty for all.
+    pub since: String,
+    /// Only writes up to this moment; empty for all.
+    pub until: String,
+    /// The number of entries; 0 for the server's default. A revision is never split.
+    pub limit: usize,
+}
+
+impl TimelineQuery {
+    /// The path and query.
+    pub fn path(&self) -> String {
+        format!(
+            "{TIMELINE_PATH}?{}&show={}&since={}&until={}&limit={}",
+            self.scope.query(),
+            self.show.name(),
+            encoded(&self.since),
+            encoded(&self.until),
+            self.limit
+        )
+    }
+}
+
+/// The response of [`TIMELINE_PATH`].
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Timeline {
+    /// Newest first.
+    pub entries: Vec<Entry>,
+    /// The `until` of the next page, if the limit was reached.
+    pub older: Option<u64>,
+    /// What the server could not read, or does not record.
+    pub warnings: BTreeSet<String>,
+}
+
+/// The effect of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verb {
+    /// It created the object.
+    Created,
+    /// It changed the object's [`configuration`].
+    Changed,
+    /// It began the deletion, or removed the object at once.
+    Deleted,
+    /// It changed or removed a terminating object.
+    Finalized,
+    /// It changed only the status or `managedFields`.
+    Status,
+}
+
+impl Verb {
+    /// Compares two versions. One that does not exist is null.
+    pub fn of(old: &Value, new: &Value) -> Self {
+        if old.is_null() {
+            Self::Created
+        } else if !is_terminating(old) && (new.is_null() || is_terminating(new)) {
+            Self::Deleted
+        } else if configuration(old) == configuration(new) {
+            Self::Status
+        } else if is_terminating(old) {
+            Self::Finalized
+        } else {
+            Self::Changed
+        }
+    }
+
+    /// Whether `knarr undo` can take it back.
+    pub fn is_undoable(self) -> bool {
+        matches!(self, Self::Created | Self::Changed | Self::Deleted)
+    }
+
+    /// The words between a user and an object.
+    pub fn phrase(self) -> &'static str {
+        match self {
+            Self::Created => "created",
+            Self::Changed => "changed",
+            Self::Deleted => "deleted",
+            Self::Finalized => "finalized",
+            Self::Status => "updated the status of",
+        }
+    }
+}
+
+/// One write of one object.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Entry {
+    /// The revision of the write.
+    pub revision: u64,
+    /// RFC 3339, if it was recorded.
+    pub time: Option<String>,
+    /// The authenticated user, if it was recorded.
+    pub user: Option<String>,
+    /// The user that `user` acted as.
+    pub impersonated_user: Option<String>,
+    /// Whether a built-in controller wrote it. Without a user, this is inferred from the object.
+    pub by_controller: bool,
+    /// Its effect.
+    pub verb: Verb,
+    /// The object.
+    pub object: ObjectRef,
+    /// See [`crate::fields::summary`].
+    pub changes: Vec<String>,
+}
+
+impl Entry {
+    /// `admin`, or `admin as jane`, if it was recorded.
+    pub fn author(&self) -> Option<String> {
+        let user = self.user.as_deref()?;
+        let impersonated = self.impersonated_user.as_deref();
+        Some(Author { user, impersonated, is_status: false }.to_string())
+    }
+
+    /// The parsed time.
+    pub fn timestamp(&self) -> Option<Timestamp> {
+        self.time.as_ref()?.parse().ok()
+    }
+}
