@@ -62,6 +62,7 @@ use crate::commands::token::{self, TokenFlags};
 use crate::commands::trace::{self, TraceFlags};
 use crate::commands::upgrade::{self, UpgradeFlags};
 use crate::commands::version::{self, VersionFlags};
+use crate::commands::volumes::{self, VolumesFlags};
 use crate::commands::why::{self, WhyFlags};
 use crate::commands::{etcd, kubelet, server, up};
 
@@ -179,6 +180,8 @@ pub(crate) enum Command {
     ///
     /// Fails if a file could not be applied.
     Manifests(ManifestsFlags),
+    /// List or purge the kept local volumes of deleted claims.
+    Volumes(VolumesFlags),
     /// Take over a cluster of another distribution.
     Import(ImportFlags),
     /// Manage join tokens for nodes and servers.
@@ -435,6 +438,7 @@ fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
         Command::Certificate(flags) => certificate::run(&flags),
         Command::Encryption(flags) => process::run(|_| encryption::run(flags)),
         Command::Manifests(flags) => process::run(|_| manifests::run(flags)),
+        Command::Volumes(flags) => process::run(|_| volumes::run(flags)),
         Command::Import(flags) => knarr_import::run(flags, Cli::command()),
         Command::Token(flags) => process::run(|_| token::run(flags)),
         Command::Images(flags) => {

@@ -35,4 +35,5 @@ pub(crate) mod trace;
 pub(crate) mod up;
 pub(crate) mod upgrade;
 pub(crate) mod version;
+pub(crate) mod volumes;
 pub(crate) mod why;

@@ -6,7 +6,7 @@ use std::process::Command;
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;
 
-const POD: &str = "\
+pub const POD: &str = "\
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: data}

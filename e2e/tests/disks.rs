@@ -15,7 +15,7 @@ fn sh(machine: &Machine, script: &str) {
 
 /// Mounts a new ext4 file system. Unlike tmpfs, it needs space even for a directory. It commits
 /// its journal only on request.
-fn mount_disk(machine: &Machine, dir: &str) {
+pub fn mount_disk(machine: &Machine, dir: &str) {
     let script = format!(
         "mkdir -p {dir}; disk=$(basename {dir}).ext4; truncate -s 128M $disk
          mkfs.ext4 -q -m 0 -b 4096 $disk; mount -o loop,commit=600 $disk {dir}"
@@ -49,7 +49,7 @@ fn pod(name: &str) -> String {
     )
 }
 
-fn start_agent(machine: &Machine, flags: &str) -> Running {
+pub fn start_agent(machine: &Machine, flags: &str) -> Running {
     let agent = machine.start(&format!("{AGENT} {flags}"));
     agent.line("its registration", |line| line.contains("node registered"));
     agent

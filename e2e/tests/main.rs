@@ -57,6 +57,7 @@ mod import_k3s;
 mod ingress_access;
 mod ingress_annotations;
 mod isolation;
+mod kept_data;
 mod kubeadm;
 mod kubectl;
 mod laptop;

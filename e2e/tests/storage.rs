@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use knarr_e2e::{LoopDevice, Outcome, PATIENCE, alone, eventually};
+use knarr_e2e::{LoopDevice, Outcome, PATIENCE, UP, alone, eventually};
 use rustix::process::Signal;
 
 const SET: &str = "\
@@ -100,7 +100,8 @@ fn ephemeral_volume_is_created_and_deleted_with_its_pod() {
 #[test]
 fn stateful_set_volume_keeps_its_data_across_pod_deletion() {
     alone(|machine| {
-        let _up = machine.up();
+        let up = machine.start(&format!("{UP} --keep-deleted-volumes=false"));
+        up.line("Ready", |line| line.starts_with("Ready"));
         machine.import("busybox");
         machine.apply(SET);
         machine.kubectl("rollout status statefulset/db --timeout=60s");
@@ -411,13 +412,14 @@ fn claim_and_pod(name: &str, spec: &str) -> String {
 fn volume_on_another_disk_is_cloned_and_deleted() {
     alone(|machine| {
         let _up = machine.up();
+        machine.kubectl("annotate namespace kube-system local-path.knarr.io/keep-deleted-");
         machine.import("busybox");
         let disk = machine.path("disk");
         let default = machine.path("root/var/lib/knarr/volumes");
         machine.apply(&format!(
             "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: disk}}, \
              provisioner: knarr.io/local-path, volumeBindingMode: WaitForFirstConsumer, \
-             parameters: {{nodePath: {}, pathPattern: x}}}}",
+             parameters: {{nodePath: {}, pathPattern: x, keepDeleted: 'false'}}}}",
             disk.display()
         ));
         let events = machine.follow("events --watch");

@@ -28,6 +28,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "certificate",
             "encryption",
             "manifests",
+            "volumes",
             "store",
             "import",
             "cni",

@@ -7,7 +7,7 @@ use knarr_config::container_runtime::cni_config;
 use knarr_config::instance::InstanceFlags;
 use knarr_kube_proxy_core::RoutePlan;
 use knarr_kube_proxy_core::sets::TableKind;
-use knarr_kubelet::DISK_CHECK_FILE;
+use knarr_kubelet::{DISK_CHECK_FILE, kept_volume_dirs, remove_kept_volumes};
 use knarr_local_cluster::instance::{nodes, pid_dirs, require_access, stop, stop_containers};
 use knarr_net::Network;
 use knarr_os::paths::NodePaths;
@@ -122,6 +122,11 @@ async fn remove_host_state(place: &InstanceFlags, node: &NodePaths) -> Result<()
     if has_node {
         remove_pod_dirs(node, &place.root_dir)?;
     }
+
+    // Those on other disks would outlive the state directory.
+    for (_, node) in nodes(place) {
+        remove_kept_volumes(&node.state);
+    }
     Ok(())
 }
 
@@ -215,10 +220,20 @@ fn remove_state(dir: &Path) -> Result<(), Fatal> {
 }
 
 fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
+    let mut purged = Vec::new();
+    if !is_rootless() {
+        for (_, node) in nodes(place) {
+            purged.extend(kept_volume_dirs(&node.state));
+        }
+    }
+
     let volumes = state_entries(place, "volumes");
     let link_targets = volumes.iter().filter_map(|path| fs::read_link(path).ok());
-    let kept_volumes: String = link_targets
-        .map(|path| format!("\nKeeps the volume on another disk: {}", path.display()))
+    let other_disks: String = link_targets
+        .map(|path| match purged.contains(&path) {
+            true => format!("\nRemoves the volume of a deleted claim: {}", path.display()),
+            false => format!("\nKeeps the volume on another disk: {}", path.display()),
+        })
         .collect();
 
     let counted = |dir: &str, singular: &str, plural: &str| {
@@ -227,7 +242,7 @@ fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
         format!("{count} {noun}")
     };
     format!(
-        "This removes the cluster in {}, and {}, {} and all images in {}.{kept_volumes}",
+        "This removes the cluster in {}, and {}, {} and all images in {}.{other_disks}",
         place.data_dir.display(),
         counted("runtime/sandboxes", "Pod sandbox", "Pod sandboxes"),
         counted("volumes", "local volume", "local volumes"),
@@ -235,12 +250,14 @@ fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
     )
 }
 
-/// The readable entries of `dir` in the state directories of all nodes.
+/// The readable entries of `dir` in the state directories of all nodes, without hidden files.
 fn state_entries(place: &InstanceFlags, dir: &str) -> Vec<PathBuf> {
     let mut paths = Vec::new();
     for (_, node) in nodes(place) {
         if let Ok(entries) = fs::read_dir(node.state.join(dir)) {
-            paths.extend(entries.flatten().map(|entry| entry.path()));
+            let is_shown =
+                |entry: &fs::DirEntry| !entry.file_name().to_string_lossy().starts_with('.');
+            paths.extend(entries.flatten().filter(is_shown).map(|entry| entry.path()));
         }
     }
     paths

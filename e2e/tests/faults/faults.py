@@ -149,7 +149,10 @@ def restore(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[No
         machine.stop()
         retry(lambda: cluster.kubectl("delete pvc/data-keeper-0 pod/db-1 --wait=false"))
         request = f"get node {machine.name} -o jsonpath={{.metadata.annotations}}"
-        wait_until("the node is asked to remove it", lambda: volume in cluster.kubectl(request))
+        wait_until("the volume is kept", lambda: volume in cluster.kubectl(request))
+        retry(lambda: cluster.kubectl(f"delete pv {volume} --wait=false"))
+        mark = f"get pv {volume} -o jsonpath={{.metadata.annotations}}"
+        wait_until("the node is asked to remove it", lambda: "/deleting" in cluster.kubectl(mark))
 
         server = other_server(cluster, machine)
         retry(lambda: server.run(f"knarr restore --in-place --yes --at {revision}"))
@@ -159,6 +162,8 @@ def restore(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[No
     retry(lambda: cluster.apply(keeper))
     kept = retry(lambda: cluster.kubectl("exec keeper-0 -- cat /data/kept"), 180)
     assert kept == "kept"
+    not_kept = "local-path.knarr.io/keep-deleted=false"
+    retry(lambda: cluster.kubectl(f"annotate --overwrite pv {volume} {not_kept}"))
     retry(lambda: cluster.kubectl("delete --ignore-not-found sts/keeper pvc/data-keeper-0"))
 
 

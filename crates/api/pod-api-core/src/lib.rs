@@ -4,6 +4,7 @@
 
 extern crate alloc;
 
+pub mod kept_volumes;
 pub mod local_volumes;
 pub mod placement;
 pub mod storage;

@@ -6,6 +6,7 @@ use alloc::string::String;
 use knarr_json_core::Value;
 use serde::{Deserialize, Serialize};
 
+use crate::kept_volumes::is_kept;
 use crate::storage::{LOCAL_PATH_PROVISIONER, LOCAL_VOLUMES_RELEASED, PROVISIONED_BY};
 
 /// The StorageClass parameter with the parent directory of its volumes, as in Rancher's
@@ -13,6 +14,8 @@ use crate::storage::{LOCAL_PATH_PROVISIONER, LOCAL_VOLUMES_RELEASED, PROVISIONED
 pub const NODE_PATH: &str = "nodePath";
 /// The kubelet's path for a POST of [`CreateVolume`].
 pub const CREATE_PATH: &str = "/local-volumes";
+/// Marks a PersistentVolume that was added to its node's [`LOCAL_VOLUMES_RELEASED`] list.
+pub const DELETING: &str = "local-path.knarr.io/deleting";
 const MAX_PATH: usize = 1024;
 
 /// An idempotent request, repeated until its answer is not [`Creation::Pending`].
@@ -66,14 +69,14 @@ pub fn is_node_path(path: &str) -> bool {
     path.starts_with('/') && is_plain && path.len() <= MAX_PATH
 }
 
-/// The names in a value of the annotation [`LOCAL_VOLUMES_RELEASED`].
-pub fn parse_released(annotation: &Value) -> impl Iterator<Item = &str> {
+/// The names in a list of volumes, such as [`LOCAL_VOLUMES_RELEASED`].
+pub fn parse_names(annotation: &Value) -> impl Iterator<Item = &str> {
     annotation.as_str().unwrap_or_default().split(',').filter(|name| !name.is_empty())
 }
 
 /// The volumes whose directories a Node is asked to remove.
 pub fn released_volumes(node: &Value) -> impl Iterator<Item = &str> {
-    parse_released(&node["metadata"]["annotations"][LOCAL_VOLUMES_RELEASED])
+    parse_names(&node["metadata"]["annotations"][LOCAL_VOLUMES_RELEASED])
 }
 
 /// Whether the local-path provisioner created a PersistentVolume.
@@ -83,6 +86,11 @@ pub fn is_local_path(volume: &Value) -> bool {
 
 /// Whether a PersistentVolume's data is to be deleted.
 pub fn is_reclaimable(volume: &Value) -> bool {
+    is_released(volume) && !is_kept(volume)
+}
+
+/// Whether a PersistentVolume has lost its claim, and has the reclaim policy Delete.
+pub fn is_released(volume: &Value) -> bool {
     let spec = &volume["spec"];
     // The phase lags behind an edit of `claimRef` that offers the volume to another claim.
     let has_former_claim = spec["claimRef"]["uid"].as_str().is_some_and(|uid| !uid.is_empty());

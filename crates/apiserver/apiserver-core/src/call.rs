@@ -19,8 +19,8 @@ use crate::request_labels::RequestLabels;
 use crate::response::{Body, Response};
 use crate::watch::WatchStart;
 use crate::{
-    aggregation, audit, auth, bindings, discovery, flow, impersonation, multiplex, past, pod_facts,
-    projection, resource_metrics, tunnel, write,
+    aggregation, audit, auth, bindings, discovery, flow, impersonation, kept_volume, multiplex,
+    past, pod_facts, projection, resource_metrics, tunnel, write,
 };
 
 /// The limit on restarts of a request to fetch more authorization webhook results.
@@ -118,6 +118,10 @@ async fn authorize_and_dispatch(
     info: RequestInfo,
     user: &User,
 ) -> Result<Response, Status> {
+    if kept_volume::is_requested(request, &info) {
+        return kept_volume::serve(exchange, request, &info, user).await;
+    }
+
     let as_log = pod_facts::as_log(&info);
     let is_facts = as_log.is_some() && info.verb == "get" && request.at.is_empty();
     // Any other request for facts is refused as it is for a log.

@@ -31,6 +31,7 @@ mod flow;
 mod gated_defaults;
 pub mod identity_lease;
 mod impersonation;
+mod kept_volume;
 mod local_api_services;
 mod managed_fields;
 pub mod multiplex;

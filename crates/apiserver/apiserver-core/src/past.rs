@@ -16,11 +16,13 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api_core::{DefinitionVersion, Kind, Reason, Status};
+use knarr_api_core::{DefinitionVersion, Kind, ObjectKey, Reason, Status};
 use knarr_apiserver_context_core::history::{Moment, PastRange, PastRefusal};
+use knarr_apiserver_context_core::object::tree_at;
 use knarr_apiserver_context_core::rbac::Attributes;
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
 use knarr_apiserver_context_core::{Context, Exchange, User, authz, custom, lookup};
+use knarr_json_core::Value;
 use knarr_mvcc_core::{KeyRange, Revision};
 
 use crate::call::{serves, unserved};
@@ -74,6 +76,22 @@ pub(crate) async fn serve(
     Lookup { exchange, request, info: &info, kind: &kind, user, purpose: Purpose::TimeTravel }
         .run(moment)
         .await
+}
+
+/// An object of a built-in kind at a past moment, with that revision. `info` is the authorized
+/// request, whose namespace limits the history.
+pub(crate) async fn object_at(
+    exchange: &Exchange,
+    request: &Request,
+    info: &RequestInfo,
+    user: &User,
+    (kind, key): (&Arc<Kind>, &ObjectKey),
+    moment: Moment,
+) -> Result<(Option<Value>, Revision), Status> {
+    let lookup = Lookup { exchange, request, info, kind, user, purpose: Purpose::TimeTravel };
+    let past = lookup.read(KeyRange::single(kind.key(key).into_bytes()), moment, 1).await?;
+    let object = past.kvs.first().map(|kv| tree_at(kind, kv)).transpose()?;
+    Ok((object, past.revision))
 }
 
 /// Serves a list, from the archive if its revision has left memory.

@@ -4,6 +4,7 @@
 mod advisories;
 mod bindings;
 mod cluster;
+mod deleted_data;
 mod embedded_crds;
 mod expansion;
 mod field_index;

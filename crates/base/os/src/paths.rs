@@ -62,6 +62,11 @@ pub fn members(data: &Path) -> PathBuf {
     data.join("members.json")
 }
 
+/// Holds the time of a `knarr store purge-history`, until the kept volumes are purged too.
+pub fn history_purged(data: &Path) -> PathBuf {
+    data.join("history-purged")
+}
+
 /// Marks a member as superseded by a newer epoch, which it joins at its next start.
 pub fn superseded(data: &Path) -> PathBuf {
     data.join("superseded.json")

@@ -155,6 +155,10 @@ pub struct Config {
     pub event_ttl: Option<core::time::Duration>,
     /// How many terminated Pods are kept; `None` for all.
     pub terminated_pod_threshold: Option<usize>,
+    /// Whether the local volumes of deleted claims are kept; `None` for the cluster's default.
+    pub keep_deleted_volumes: Option<bool>,
+    /// How long they are kept; `None` for a day.
+    pub kept_volume_retention: Option<core::time::Duration>,
     /// The optional features, which add controllers.
     pub features: Features,
     /// The Helm controller's settings.

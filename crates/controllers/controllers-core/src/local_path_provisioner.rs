@@ -1,12 +1,13 @@
 //! The local-path provisioner: backs a claim with a directory on the node of its first Pod.
 //!
 //! A node publishes its volume directory in an annotation ([`VOLUMES_DIR`]); without it, the node
-//! gets no volumes. See [`removal`] for how a released volume is deleted.
+//! gets no volumes. See [`keeping`] and [`removal`] for what becomes of a released volume.
 //!
 //! A node creates a volume's directory only while the volume is marked [`UNUSED`]. The mark goes
 //! when a Pod has run on it, so that lost data is a failed mount and never an empty directory.
 //! Clones and volumes on other disks are created earlier: see [`on_node`].
 
+mod keeping;
 mod on_node;
 mod removal;
 
@@ -18,6 +19,7 @@ use core::ops::ControlFlow;
 
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Value, json};
+use knarr_pod_api_core::kept_volumes::{KEEP_DELETED, KEEP_PARAMETER};
 use knarr_pod_api_core::local_volumes::{CreateVolume, NODE_PATH, is_node_path};
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER as PROVISIONER, LOCAL_VOLUME_UNUSED as UNUSED,
@@ -29,13 +31,15 @@ use knarr_reconcile_core::{
     Write,
 };
 
+use self::keeping::BY_KEEPING_HOST;
 use self::on_node::PROVISIONING;
 use self::removal::BY_RELEASED_VOLUME;
 use crate::api;
 use crate::csi::without_finalizer;
 use crate::facts::{BY_VOLUME_CLAIM, Phase, Pod};
 use crate::fields::{
-    NODES, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS, STORAGE_CLASSES,
+    NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS,
+    STORAGE_CLASSES,
 };
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -47,14 +51,21 @@ pub fn controller() -> Controller {
         user: "system:serviceaccount:kube-system:local-path-provisioner",
         watches: Vec::from([
             Watch::new(CLAIMS, Wake::Itself),
-            Watch::new(VOLUMES, Wake::Itself),
+            Watch::new(VOLUMES, Wake::With(keeping::keys_of_volume))
+                .with_indexes(&[BY_KEEPING_HOST]),
+            Watch::new(NAMESPACES, Wake::Nobody),
             Watch::new(STORAGE_CLASSES, Wake::Nobody),
-            Watch::new(NODES, Wake::With(removal::keys_of_node))
-                .with_indexes(&[BY_RELEASED_VOLUME]),
+            Watch::new(NODES, Wake::With(keys_of_node)).with_indexes(&[BY_RELEASED_VOLUME]),
             Watch::new(PODS, Wake::With(keys_of_pod)).with_indexes(&[BY_VOLUME_CLAIM]),
         ]),
         reconcile,
     }
+}
+
+fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let mut keys = removal::keys_of_node(cache, delta);
+    keys.extend(delta.new.and_then(|node| keeping::key_of_node(cache, node)));
+    keys
 }
 
 /// The claims of a Pod that has started.
@@ -90,6 +101,29 @@ fn mark_used(cache: &InformerCache, claim: &CachedObject, volume: &CachedObject)
     Plan::writes([Write::put_exact(VOLUMES, volume, "", tree)].into())
 }
 
+/// Updates the annotations of a claim's volume.
+fn update_marks(cache: &InformerCache, claim: &CachedObject, volume: &CachedObject) -> Plan {
+    // Earlier releases did not mark ephemeral volumes, and the claim is gone when it matters.
+    if keeping::is_ephemeral(claim)
+        && is_ours(volume)
+        && annotation(volume, KEEP_DELETED).is_empty()
+    {
+        let mut tree = volume.tree();
+        tree["metadata"]["annotations"][KEEP_DELETED] = "false".into();
+        let write = Write::put_exact(VOLUMES, volume, "", tree);
+        return Plan::writes([write].into()).again_after(on_node::POLL);
+    }
+    mark_used(cache, claim, volume)
+}
+
+/// The volume of a bound claim. One that was handed back is named after an earlier claim.
+fn bound_volume<'a>(cache: &'a InformerCache, claim: &CachedObject) -> Option<&'a CachedObject> {
+    let name = &*claim.facts::<PersistentVolumeClaim>().volume;
+    let volume = cache.get(VOLUMES, &ObjectKey::new("", name))?;
+    let claim_ref = volume.facts::<PersistentVolume>().claim.as_ref()?;
+    (*claim_ref.uid == *claim.meta.uid).then_some(volume)
+}
+
 fn annotation(object: &CachedObject, name: &str) -> String {
     api::Object(&object.tree()).metadata().annotations()[name]
         .as_str()
@@ -117,7 +151,8 @@ fn host_of(volume: &CachedObject) -> String {
 fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(object) = cache.get(key.resource, &key.object) else { return Plan::none() };
     match key.resource {
-        VOLUMES => removal::reconcile(cache, object),
+        VOLUMES => removal::reconcile(cache, object, ctx),
+        NODES => keeping::reconcile_node(cache, object),
         _ => provision(cache, object, ctx),
     }
 }
@@ -126,7 +161,12 @@ fn provision(cache: &InformerCache, cached_claim: &CachedObject, ctx: &Ctx<'_>) 
     let claim = cached_claim.facts::<PersistentVolumeClaim>();
     let name = format!("pvc-{}", cached_claim.meta.uid);
     if let Some(volume) = cache.get(VOLUMES, &ObjectKey::new("", &*name)) {
-        return on_node::finish(cached_claim, mark_used(cache, cached_claim, volume));
+        return on_node::finish(cached_claim, update_marks(cache, cached_claim, volume));
+    }
+    if !cached_claim.meta.has_finalizer(PROVISIONING)
+        && let Some(volume) = bound_volume(cache, cached_claim)
+    {
+        return mark_used(cache, cached_claim, volume);
     }
 
     let is_wanted = &*claim.provisioner == PROVISIONER && claim.volume.is_empty();
@@ -232,6 +272,11 @@ fn volume_request(
         return Err(format!("{NODE_PATH} must be an absolute path below /, without \"..\""));
     }
 
+    let keep = class.facts::<StorageClass>().parameters.get(KEEP_PARAMETER);
+    if keep.is_some_and(|keep| keep.parse::<bool>().is_err()) {
+        return Err(format!("{KEEP_PARAMETER} must be \"true\" or \"false\""));
+    }
+
     // An empty volume in place of another source would look like lost data.
     let tree = cached_claim.tree();
     let spec = api::PersistentVolumeClaim(&tree).spec();
@@ -285,13 +330,16 @@ fn publish_volume(claim: &CachedObject, class: &CachedObject, volume: Value) -> 
     let plan = Plan::writes([Write::create(VOLUMES, "", volume)].into()).with_event(done);
 
     let parameters = class.facts::<StorageClass>().parameters.keys().map(String::as_str);
-    let ignored: Vec<&str> = parameters.filter(|name| *name != NODE_PATH).collect();
+    let ignored: Vec<&str> =
+        parameters.filter(|name| ![NODE_PATH, KEEP_PARAMETER].contains(name)).collect();
     if ignored.is_empty() {
         return plan;
     }
     let class = &class.key.name;
     let ignored = ignored.join(", ");
-    let why = format!("StorageClass {class} supports only {NODE_PATH}; ignored: {ignored}");
+    let why = format!(
+        "StorageClass {class} supports only {NODE_PATH} and {KEEP_PARAMETER}; ignored: {ignored}"
+    );
     plan.with_event(event(claim, EventKind::Warning, "UnsupportedParameters", why))
 }
 
@@ -308,8 +356,15 @@ fn new_volume(
     let term = json!({"matchExpressions": [{"key": HOSTNAME, "operator": "In",
         "values": [hostname(node)]}]});
 
+    let mut annotations = json!({PROVISIONED_BY: PROVISIONER});
+    if keeping::is_ephemeral(cached_claim) {
+        annotations[KEEP_DELETED] = "false".into();
+    } else if let Some(keep) = class.facts::<StorageClass>().parameters.get(KEEP_PARAMETER) {
+        annotations[KEEP_DELETED] = keep.as_str().into();
+    }
+
     json!({"apiVersion": "v1", "kind": "PersistentVolume",
-    "metadata": {"name": name, "annotations": {PROVISIONED_BY: PROVISIONER}},
+    "metadata": {"name": name, "annotations": annotations},
     "spec": {
         "capacity": {"storage": claim["spec"]["resources"]["requests"]["storage"]},
         "accessModes": claim["spec"]["accessModes"],

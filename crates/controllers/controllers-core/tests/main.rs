@@ -5,6 +5,7 @@ mod attachments;
 mod cron_job;
 mod golden;
 mod growth;
+mod kept_volumes;
 mod network_policy;
 mod node_heartbeat;
 mod plan_size;

@@ -5,7 +5,7 @@ use knarr_reconcile_core::{Change, Config};
 
 use crate::sim::{self, Sim, resource_of};
 
-fn cluster_with(controller: &str) -> Sim {
+pub fn cluster_with(controller: &str) -> Sim {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
     let mut controllers = knarr_controllers_core::enabled_controllers(&config);
     controllers.retain(|candidate| candidate.name == controller);
@@ -13,14 +13,14 @@ fn cluster_with(controller: &str) -> Sim {
 }
 
 /// Stores `live`, and leaves its earlier version `cached` in the informer cache.
-fn put_stale(sim: &mut Sim, cached: &Value, live: Value) {
+pub fn put_stale(sim: &mut Sim, cached: &Value, live: Value) {
     let revision = sim.put(live);
     let bytes = serde_json::to_vec(cached).unwrap();
     sim.engine.handle(resource_of(cached), &Change::Put(bytes.into(), revision - 1));
 }
 
 /// Runs all plans that are due, and returns them as text.
-fn run_plans(sim: &mut Sim) -> String {
+pub fn run_plans(sim: &mut Sim) -> String {
     let mut plans = String::new();
     while let Some(job) = sim.step() {
         sim::print(&job.plan, &mut plans);

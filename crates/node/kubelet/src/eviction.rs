@@ -12,6 +12,7 @@ use knarr_kubelet_core::config::CONTAINER_NAME_LABEL;
 use knarr_kubelet_core::eviction::{
     Candidate, ContainerUsage, DiskUse, Manager, Observations, PodStats, Shortage, Signal,
 };
+use knarr_kubelet_core::kept_volumes::{EvictionDelay, deficit};
 use knarr_metrics::{add, count, kubelet};
 use knarr_mount::{DiskUsage, disk_usage};
 use knarr_oci_core::cri::{ContainerState, PodSandboxFilter, PodSandboxStats};
@@ -25,7 +26,7 @@ use crate::disk_usage::has_no_stats;
 use crate::machine::{self, FileSystem};
 use crate::pod_status::PodStatus;
 use crate::pod_workers::{LocalPod, PodsRequest, has_ended, local_pods};
-use crate::{cgroups, image_gc, key, node_status, now};
+use crate::{cgroups, image_gc, key, local_volumes, node_status, now};
 
 /// How often the node is observed.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -45,9 +46,10 @@ pub(crate) async fn run(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
     let mut manager = Manager::new(node.config.eviction.clone());
     Signal::names().for_each(|name| add(kubelet::kubelet_evictions, &[name], 0));
     let mut unmeasured_rounds = 0;
+    let mut delay = EvictionDelay::default();
 
     loop {
-        match synchronize(&node, &pods, &mut manager, &mut unmeasured_rounds).await {
+        match synchronize(&node, &pods, &mut manager, &mut delay, &mut unmeasured_rounds).await {
             Ok(Some(evicted)) => {
                 unmeasured_rounds = 0;
                 // Wait, so that the next decision sees the reclaimed resources.
@@ -66,9 +68,10 @@ async fn synchronize(
     node: &Node,
     pods: &mpsc::Sender<PodsRequest>,
     manager: &mut Manager,
+    delay: &mut EvictionDelay,
     unmeasured_rounds: &mut u32,
 ) -> Result<Option<LocalPod>, Error> {
-    let shortage = manager.synchronize(&observe(node).await?, now());
+    let shortage = manager.synchronize(&observe(node, delay).await?, now());
     let conditions = manager.conditions(now());
     node.pressure.send_if_modified(|current| {
         let has_changed = *current != conditions;
@@ -86,7 +89,7 @@ async fn synchronize(
         pods.into_iter().partition(|local| has_ended(&local.pod()));
     if shortage.is_of_images() {
         delete_unused(node, &ended).await;
-        if manager.is_resolved(&observe(node).await?) {
+        if manager.is_resolved(&observe(node, delay).await?) {
             info!(resource, "relieved node pressure without evicting Pods");
             return Ok(None);
         }
@@ -95,12 +98,21 @@ async fn synchronize(
     evict(node, &shortage, active, unmeasured_rounds).await
 }
 
-async fn observe(node: &Node) -> Result<Observations, Error> {
-    let node_fs = machine::file_system(&node.config.pods_dir)?;
+async fn observe(node: &Node, delay: &mut EvictionDelay) -> Result<Observations, Error> {
+    let mut node_fs = machine::file_system(&node.config.pods_dir)?;
     let images = node.images.image_fs_info().await?;
     let images = images.first().ok_or("the runtime reports no image filesystem")?;
-    let image_fs = machine::file_system(Path::new(&images.fs_id.mountpoint))?;
+    let images_dir = Path::new(&images.fs_id.mountpoint);
+    let mut image_fs = machine::file_system(images_dir)?;
     let has_image_fs = node_fs.device != image_fs.device;
+
+    // No Pod is evicted for space that kept volumes are about to free.
+    let deficit_of =
+        |fs: &FileSystem| deficit(&node.config.eviction.thresholds, fs.bytes, fs.inodes);
+    if delay.applies(deficit_of(&node_fs).plus(deficit_of(&image_fs)), now()) {
+        count_kept_as_free(node, &node.config.pods_dir, &mut node_fs).await;
+        count_kept_as_free(node, images_dir, &mut image_fs).await;
+    }
 
     let mut signals = BTreeMap::from([(Signal::MemoryAvailable, machine::memory()?)]);
     let of_pods = cgroups::allocatable_memory(node);
@@ -114,6 +126,14 @@ async fn observe(node: &Node) -> Result<Observations, Error> {
     add_file_system(node_fs, Signal::NodeFsAvailable, Signal::NodeFsInodesFree);
     add_file_system(image_fs, Signal::ImageFsAvailable, Signal::ImageFsInodesFree);
     Ok(Observations { signals, has_image_fs })
+}
+
+async fn count_kept_as_free(node: &Node, dir: &Path, fs: &mut FileSystem) {
+    let kept = local_volumes::kept_usage(&node.config, dir).await;
+    fs.bytes.available = fs.bytes.available.saturating_add(kept.bytes);
+    if let Some(inodes) = &mut fs.inodes {
+        inodes.available = inodes.available.saturating_add(kept.inodes);
+    }
 }
 
 /// Removes terminated Pods' containers, and unused images.

@@ -3,13 +3,15 @@
 
 mod creation;
 mod directories;
+mod kept;
 mod removal;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_csi_core::volume_size;
 use knarr_json_core::{Value, json};
+use knarr_kubelet_core::eviction::DiskUse;
 use knarr_kubelet_core::volumes::Content;
 use knarr_mount::quota;
 use knarr_pod_api_core::storage::{LOCAL_VOLUMES_AVAILABLE, LOCAL_VOLUMES_DIR};
@@ -19,21 +21,33 @@ use tracing::warn;
 
 pub(crate) use self::creation::{Jobs, serve};
 use self::directories::VolumeDirs;
+pub use self::kept::{kept_volume_dirs, remove_kept_volumes};
 use crate::agent::{Node, NodeConfig, blocking};
 use crate::csi;
 
 const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
+/// The volume directory, in the state directory.
+const DIR: &str = "volumes";
 
 fn dirs(config: &NodeConfig) -> VolumeDirs {
-    VolumeDirs(config.state_dir.join("volumes"))
+    VolumeDirs(config.state_dir.join(DIR))
 }
 
 /// The Node's annotations about local volumes.
 pub(crate) fn annotations(config: &NodeConfig) -> Value {
     let VolumeDirs(dir) = dirs(config);
     let disk = statvfs(&dir).or_else(|_| statvfs(&config.state_dir)).ok();
-    let available = disk.map(|disk| coarse(disk.f_bavail * disk.f_frsize).to_string());
+    // Kept volumes give way as the disk fills, so they are no reason to refuse a claim.
+    let kept = dirs(config).kept_usage(&dir).bytes.unsigned_abs();
+    let available = disk.map(|disk| coarse(disk.f_bavail * disk.f_frsize + kept).to_string());
     json!({LOCAL_VOLUMES_DIR: dir, LOCAL_VOLUMES_AVAILABLE: available})
+}
+
+/// The space that kept volumes take on the file system of `dir`.
+pub(crate) async fn kept_usage(config: &NodeConfig, dir: &Path) -> DiskUse {
+    let volume_dirs = dirs(config);
+    let dir = dir.to_owned();
+    blocking(move || volume_dirs.kept_usage(&dir)).await
 }
 
 /// Rounds down to four significant bits, so that small changes cause no Node update.
@@ -44,7 +58,7 @@ fn coarse(number: u64) -> u64 {
 
 /// Removes and expands the node's volumes as requested. Never returns.
 pub(crate) async fn maintain(node: &Node) {
-    tokio::join!(removal::follow_requests(node), clean_up_and_expand(node));
+    tokio::join!(removal::follow_requests(node), kept::monitor(node), clean_up_and_expand(node));
 }
 
 /// Removes abandoned volumes, and raises the quotas of those whose claims were expanded.

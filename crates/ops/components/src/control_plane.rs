@@ -43,8 +43,8 @@ use crate::data_plane::DataPlane;
 use crate::kubelet::optional;
 use crate::virtual_ip::VirtualIpHolder;
 use crate::{
-    backup_schedule, connection, controller_manager, etcd, gateway, health, missed_rotation,
-    recovery, scheduler, storage,
+    backup_schedule, connection, controller_manager, etcd, gateway, health, kept_volumes,
+    missed_rotation, recovery, scheduler, storage,
 };
 
 /// The prefix of the line that a server prints once it serves. Scripts wait for it.
@@ -456,6 +456,9 @@ fn start_reconcilers(
     tasks.spawn(server.clone().check_api_services(shutdown.clone()));
     tasks.spawn(server.clone().register_api_services(shutdown.clone()));
     tasks.spawn(server.clone().maintain_flow_control(shutdown.clone()));
+
+    let purge = kept_volumes::purge_requested(client_of(server.clone()), config.data_dir.clone());
+    tokio::spawn(process::unless_shutdown(shutdown.clone(), purge));
 }
 
 /// Refuses a data directory that this server must not start on. Changes nothing.

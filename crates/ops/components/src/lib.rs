@@ -17,6 +17,7 @@ pub mod etcd;
 pub mod gateway;
 pub mod health;
 mod ip_pool;
+pub mod kept_volumes;
 pub mod kubelet;
 pub mod kubelet_standalone;
 mod missed_rotation;

@@ -78,6 +78,9 @@ impl ServerFlags {
     pub fn controllers(&self) -> ControllersConfig {
         let mut controllers = self.controllers.config(self.features());
         controllers.controllers.extend(self.add_ons.controllers());
+        controllers.keep_deleted_volumes = self.retention.keep_deleted_volumes;
+        controllers.kept_volume_retention = Some(self.retention.history_retention);
+
         ControllersConfig {
             controllers,
             scheduling: self.scheduler.in_process(),

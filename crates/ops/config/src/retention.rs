@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use knarr_backup::history::LEASES;
-use knarr_process::parse::{duration, duration_or_zero};
+use knarr_process::parse::{duration, duration_or_zero, parse_bool};
 use knarr_store::{ArchiveConfig, AutoCompaction, HistoryCache, Renewals, StoreConfig};
 
 /// The memory quota and history retention of a control plane's store.
@@ -20,7 +20,14 @@ pub struct RetentionFlags {
     ///
     /// History serves old watches and lists, `knarr store log` and point-in-time recovery.
     #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = duration_or_zero)]
-    history_retention: Duration,
+    pub(crate) history_retention: Duration,
+    /// Keep the local volumes of deleted claims for --history-retention.
+    ///
+    /// It is on in a new cluster, and off in one that an earlier release created. The StorageClass
+    /// parameter keepDeleted overrides it.
+    #[arg(long, value_name = "BOOL", value_parser = parse_bool)]
+    #[arg(num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) keep_deleted_volumes: Option<bool>,
     /// Maximum disk space for history.
     #[arg(long, default_value = "1Gi", value_name = "BYTES", value_parser = bytes)]
     history_size: u64,

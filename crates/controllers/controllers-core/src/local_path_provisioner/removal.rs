@@ -12,24 +12,23 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_json_core::json;
-use knarr_pod_api_core::local_volumes::{is_reclaimable, parse_released};
+use knarr_json_core::{Value, json};
+use knarr_pod_api_core::kept_volumes::{FINALIZER, is_being_purged, is_kept, unmark};
+use knarr_pod_api_core::local_volumes::{DELETING, is_released, parse_names};
 use knarr_pod_api_core::storage::LOCAL_VOLUMES_RELEASED as RELEASED;
-use knarr_reconcile_core::{CachedObject, Delta, Index, InformerCache, Key, Plan, Write};
+use knarr_reconcile_core::{CachedObject, Ctx, Delta, Index, InformerCache, Key, Plan, Write};
 
-use super::{NODES, VOLUMES, host_of, hostname, is_ours};
+use super::{NODES, VOLUMES, host_of, hostname, is_ours, keeping};
 use crate::api;
+use crate::csi::without_finalizer;
 use crate::persistent_volume::is_still_released;
-
-/// Marks a PersistentVolume that was added to its node's [`RELEASED`] list.
-const DELETING: &str = "local-path.knarr.io/deleting";
 
 /// Nodes by the volumes that they are asked to remove.
 pub(super) const BY_RELEASED_VOLUME: Index = Index { name: "released volume", values: released };
 
 fn released(node: &CachedObject) -> Vec<String> {
     let annotation = node.field(&["metadata", "annotations", RELEASED]);
-    parse_released(&annotation).map(str::to_owned).collect()
+    parse_names(&annotation).map(str::to_owned).collect()
 }
 
 /// The keys of a node's released volumes, when that list changes or the node is deleted.
@@ -49,24 +48,53 @@ pub(super) fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key>
     keys
 }
 
-pub(super) fn reconcile(cache: &InformerCache, volume: &CachedObject) -> Plan {
+pub(super) fn reconcile(cache: &InformerCache, volume: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     if !is_ours(volume) {
         return Plan::none();
     }
 
     let mut tree = volume.tree();
-    if !is_reclaimable(&tree) {
-        return withdraw(cache, volume);
+    let has_finalizer = volume.meta.has_finalizer(FINALIZER);
+    if !is_released(&tree) {
+        if !has_finalizer {
+            return withdraw(cache, volume);
+        }
+        unmark(&mut tree);
+        return Plan::writes([Write::put_exact(VOLUMES, volume, "", tree)].into());
     }
-    if volume.meta.deleting() {
+    if volume.meta.deleting() && !has_finalizer {
         return Plan::none();
     }
     if !is_still_released(cache, volume) {
         return Plan::cache_is_stale();
     }
 
-    // A restore brings a volume back with its UID, so the UID alone is no precondition.
-    let delete = || Plan::writes([Write::delete(VOLUMES, volume).if_unchanged(volume)].into());
+    // Any node can list a volume in its own annotation, so a request decides nothing here.
+    if is_kept(&tree) {
+        return match cache.by_index(NODES, &BY_RELEASED_VOLUME, &volume.key.name).next() {
+            Some(_) => withdraw(cache, volume),
+            None => keeping::expire(volume, ctx.now),
+        };
+    }
+    if !is_being_purged(&tree)
+        && let Some(plan) = keeping::begin(cache, volume, ctx)
+    {
+        return plan;
+    }
+    remove(cache, volume, tree)
+}
+
+/// The next step in the removal of a volume's directory, and then of the volume.
+fn remove(cache: &InformerCache, volume: &CachedObject, mut tree: Value) -> Plan {
+    let delete = || {
+        let write = match volume.meta.deleting() {
+            true => Write::put_exact(VOLUMES, volume, "", without_finalizer(volume, FINALIZER)),
+            // A restore brings a volume back with its UID, so the UID alone is no precondition.
+            false => Write::delete(VOLUMES, volume).if_unchanged(volume),
+        };
+        Plan::writes([write].into())
+    };
+
     let host = host_of(volume);
     // If the node was deleted, nothing can remove the directory, so only the volume is deleted.
     let Some(node) = cache.all(NODES).find(|node| hostname(node) == host) else { return delete() };

@@ -4,6 +4,7 @@ pub mod env;
 pub mod env_file;
 pub mod ephemeral_storage;
 pub mod fstab;
+pub mod kept_volumes;
 pub mod node_mounts;
 pub mod pod_certificates;
 pub mod services;

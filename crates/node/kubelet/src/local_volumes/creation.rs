@@ -102,7 +102,12 @@ impl Jobs {
         let mut jobs = self.0.lock().await;
         cancel(&mut jobs, |target, job| *target == name || job.source.as_ref() == Some(&name))
             .await;
-        blocking(move || dirs.remove(&name)).await
+        blocking(move || {
+            let result = dirs.remove(&name);
+            dirs.remove_record(&name);
+            result
+        })
+        .await
     }
 
     /// Removes the incomplete volumes that are no longer requested. A tenant can remove a claim's

@@ -35,7 +35,7 @@ impl VolumeDirs {
         self.names_after(INCOMPLETE).collect()
     }
 
-    fn names_after(&self, prefix: &'static str) -> impl Iterator<Item = String> + use<> {
+    pub(super) fn names_after(&self, prefix: &'static str) -> impl Iterator<Item = String> + use<> {
         let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
         let names = entries.filter_map(move |entry| {
             Some(entry.file_name().to_str()?.strip_prefix(prefix)?.into())
@@ -161,7 +161,8 @@ impl VolumeDirs {
         }
 
         let disk = statvfs(&real).map_err(|error| unusable(error.into()))?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        let kept = self.kept_usage(&real).bytes.unsigned_abs();
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize).saturating_add(kept);
         if free < size {
             return Err(format!("{parent:?} has only {free} of {size} bytes free"));
         }

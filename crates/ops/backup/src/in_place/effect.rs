@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use knarr_json_core::Value;
+use knarr_pod_api_core::kept_volumes::is_kept;
 use knarr_store::mvcc::{Keyspace, Op, Revert, Revision};
 use serde::{Deserialize, Serialize};
 
@@ -76,6 +77,7 @@ impl Effect {
         let Some(restored) = restored.and_then(parse) else { return };
         let deletes = |volume: &Value| volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete";
         let is_reclaimed = match current.and_then(parse) {
+            Some(current) if is_kept(&current) => false,
             Some(current) => deletes(&current) && current["status"]["phase"] == "Released",
             None => deletes(&restored),
         };
@@ -184,13 +186,20 @@ mod tests {
             json!({"metadata": {"name": name}, "status": {"phase": phase},
                 "spec": {"persistentVolumeReclaimPolicy": policy}})
         };
+        let mut kept = volume("kept", "Delete", "Released");
+        kept["spec"]["claimRef"] = json!({"uid": "1"});
+        kept["metadata"] = json!({"name": "kept", "finalizers": ["local-path.knarr.io/kept"],
+            "annotations": {"pv.kubernetes.io/provisioned-by": "knarr.io/local-path"}});
+
         let then = state(&[
             ("persistentvolumes/deleted", volume("deleted", "Delete", "Bound")),
+            ("persistentvolumes/kept", volume("kept", "Delete", "Bound")),
             ("persistentvolumes/released", volume("released", "Delete", "Bound")),
             ("persistentvolumes/retained", volume("retained", "Delete", "Bound")),
             ("persistentvolumes/static", volume("static", "Retain", "Bound")),
         ]);
         let now = state(&[
+            ("persistentvolumes/kept", kept),
             ("persistentvolumes/released", volume("released", "Delete", "Released")),
             ("persistentvolumes/retained", volume("retained", "Retain", "Released")),
         ]);

@@ -49,7 +49,7 @@ fn need(line: &Line<'_>) -> Option<Need> {
         ("why" | "trace" | "dashboard", _) => Need::Connects,
         ("check", "network")
         | ("certificate" | "encryption" | "images" | "kubeconfig" | "manifests", _)
-        | ("sites" | "store" | "token", _) => Need::Follows,
+        | ("sites" | "store" | "token" | "volumes", _) => Need::Follows,
         _ => return None,
     };
 

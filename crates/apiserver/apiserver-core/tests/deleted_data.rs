@@ -1,0 +1,141 @@
+//! Access to the data that outlives an object: kept volumes and log tails.
+
+use knarr_api_core::ObjectKey;
+use knarr_apiserver_core::Method;
+use knarr_json_core::{Value, json};
+use knarr_pod_api_core::kept_volumes::{self, FINALIZER, is_kept};
+use knarr_pod_api_core::storage::{LOCAL_PATH_PROVISIONER, PROVISIONED_BY};
+
+use crate::cluster::{Cluster, ScriptRequest};
+
+const SHOP: &str = "/api/v1/namespaces/shop";
+const CLAIM: &str = "/api/v1/namespaces/shop/persistentvolumeclaims/data";
+const VOLUME: &str = "/api/v1/persistentvolumes/pvc-a";
+
+fn edit(cluster: &mut Cluster, path: &str, subresource: &str, change: impl FnOnce(&mut Value)) {
+    let mut object = cluster.get(path);
+    change(&mut object);
+    let put = ScriptRequest::new(Method::Put, &format!("{path}{subresource}"));
+    assert_eq!(cluster.call(put.request(), &object.to_string()).code, 200, "{path}");
+}
+
+fn create_shop(cluster: &mut Cluster) {
+    cluster.create(&json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}));
+}
+
+/// Gives the name to a new namespace. The role bindings stay, and stand for the new tenant's.
+fn replace_shop(cluster: &mut Cluster) {
+    cluster.send(&ScriptRequest::new(Method::Delete, SHOP));
+    edit(cluster, SHOP, "/finalize", |namespace| namespace["spec"] = json!({}));
+    create_shop(cluster);
+}
+
+fn cluster_with_users() -> Cluster {
+    let mut cluster = Cluster::new();
+    create_shop(&mut cluster);
+
+    let api_version = "rbac.authorization.k8s.io/v1";
+    for (user, verb, resources, kind, namespace) in [
+        ("tenant", "*", "*", "RoleBinding", "shop"),
+        ("viewer", "get", "persistentvolumeclaims", "RoleBinding", "shop"),
+        ("operator", "*", "*", "ClusterRoleBinding", ""),
+    ] {
+        cluster.create(&json!({"apiVersion": api_version, "kind": "ClusterRole",
+            "metadata": {"name": user},
+            "rules": [{"apiGroups": [""], "resources": [resources, "pods"], "verbs": [verb]}]}));
+        cluster.create(&json!({"apiVersion": api_version, "kind": kind,
+            "metadata": {"name": user, "namespace": namespace},
+            "roleRef": {"kind": "ClusterRole", "name": user},
+            "subjects": [{"kind": "User", "name": user}]}));
+    }
+    cluster
+}
+
+fn create_claim(cluster: &mut Cluster, size: &str) {
+    cluster.create(&json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+        "metadata": {"name": "data", "namespace": "shop"},
+        "spec": {"volumeName": "pvc-a", "storageClassName": "a", "accessModes": ["ReadWriteOnce"],
+            "resources": {"requests": {"storage": size}}}}));
+}
+
+/// Deletes the claim, and does the controllers' part.
+fn release(cluster: &mut Cluster) {
+    edit(cluster, CLAIM, "", |claim| claim["metadata"]["finalizers"] = json!([]));
+    cluster.send(&ScriptRequest::new(Method::Delete, CLAIM));
+    edit(cluster, VOLUME, "/status", |volume| volume["status"]["phase"] = "Released".into());
+    edit(cluster, VOLUME, "", |volume| volume["metadata"]["finalizers"] = json!([FINALIZER]));
+}
+
+/// Also returns a revision at which the volume was bound.
+fn with_kept_volume() -> (Cluster, u64) {
+    let mut cluster = cluster_with_users();
+    create_claim(&mut cluster, "2Gi");
+    let uid = cluster.get(CLAIM)["metadata"]["uid"].clone();
+    cluster.create(&json!({"apiVersion": "v1", "kind": "PersistentVolume",
+        "metadata": {"name": "pvc-a", "annotations": {PROVISIONED_BY: LOCAL_PATH_PROVISIONER}},
+        "spec": {"capacity": {"storage": "2Gi"}, "accessModes": ["ReadWriteOnce"],
+            "storageClassName": "a", "persistentVolumeReclaimPolicy": "Delete",
+            "hostPath": {"path": "/v/pvc-a"},
+            "claimRef": {"namespace": "shop", "name": "data", "uid": uid}}}));
+
+    let revision = cluster.keyspace().revision().0;
+    release(&mut cluster);
+    (cluster, revision)
+}
+
+/// The state in the answer, or its status code.
+fn ask(cluster: &mut Cluster, user: &str, method: Method, revision: u64) -> String {
+    let target = kept_volumes::path(&ObjectKey::new("shop", "data"), revision);
+    let sent = ScriptRequest { user: user.into(), ..ScriptRequest::new(method, &target) };
+    let response = cluster.call(sent.request(), "");
+    let body: Value = serde_json::from_slice(&response.bytes().unwrap()).unwrap();
+    body["state"].as_str().map_or_else(|| response.code.to_string(), str::to_owned)
+}
+
+#[test]
+fn tenant_gets_a_kept_volume_back_after_each_deletion() {
+    let (mut cluster, bound_at) = with_kept_volume();
+    for _ in 0..2 {
+        create_claim(&mut cluster, "2Gi");
+        assert_eq!(ask(&mut cluster, "stranger", Method::Get, bound_at), "403");
+        assert_eq!(ask(&mut cluster, "viewer", Method::Post, bound_at), "403");
+        assert_eq!(ask(&mut cluster, "viewer", Method::Get, bound_at), "Kept");
+        assert_eq!(ask(&mut cluster, "tenant", Method::Post, bound_at), "Bound");
+        assert_eq!(ask(&mut cluster, "tenant", Method::Post, bound_at), "Bound");
+
+        let volume = cluster.get(VOLUME);
+        assert_eq!(volume["spec"]["claimRef"]["uid"], cluster.get(CLAIM)["metadata"]["uid"]);
+        assert_eq!(volume["status"]["phase"], "Bound");
+        release(&mut cluster);
+    }
+}
+
+#[test]
+fn new_tenant_of_a_namespace_does_not_get_its_former_volume() {
+    let (mut cluster, bound_at) = with_kept_volume();
+    replace_shop(&mut cluster);
+    create_claim(&mut cluster, "2Gi");
+    let copied_at = cluster.keyspace().revision().0;
+
+    assert_eq!(ask(&mut cluster, "tenant", Method::Post, bound_at), "410");
+    assert_eq!(ask(&mut cluster, "tenant", Method::Post, copied_at), "Unmanaged");
+    assert!(is_kept(&cluster.get(VOLUME)));
+    assert_eq!(ask(&mut cluster, "operator", Method::Post, bound_at), "Bound");
+}
+
+#[test]
+fn volume_is_not_handed_to_a_missing_or_smaller_claim() {
+    let (mut cluster, bound_at) = with_kept_volume();
+    assert_eq!(ask(&mut cluster, "tenant", Method::Post, bound_at), "400");
+
+    create_claim(&mut cluster, "1Gi");
+    assert_eq!(ask(&mut cluster, "tenant", Method::Post, bound_at), "400");
+}
+
+#[test]
+fn volume_is_not_handed_back_once_its_purge_has_begun() {
+    let (mut cluster, bound_at) = with_kept_volume();
+    create_claim(&mut cluster, "2Gi");
+    cluster.send(&ScriptRequest::new(Method::Delete, VOLUME));
+    assert_eq!(ask(&mut cluster, "tenant", Method::Post, bound_at), "Lost");
+}

@@ -1,0 +1,156 @@
+//! Keeps released volumes for a while: see [`knarr_pod_api_core::kept_volumes`].
+//!
+//! Each Node gets a list of its kept volumes. Only its kubelet knows their disks, so it names those
+//! whose space it needs, and this controller deletes them.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use jiff::Timestamp;
+use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
+use knarr_pod_api_core::kept_volumes::{
+    FINALIZER, KEEP_DELETED, KEPT_SINCE, KEPT_UNTIL, NODE_GIVE_UP, NODE_KEPT, annotated_time,
+    is_kept, listed,
+};
+use knarr_reconcile_core::{
+    CachedObject, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Write,
+};
+
+use super::{NAMESPACES, NODES, VOLUMES, VOLUMES_DIR, annotation, host_of, hostname};
+use crate::api;
+use crate::csi::with_finalizer;
+use crate::persistent_volume::is_still_released;
+
+const DEFAULT_RETENTION: Duration = Duration::from_hours(24);
+/// The longest wait before an expiry is checked again, since the clock may step.
+const RECHECK: Duration = Duration::from_hours(1);
+/// Bounds a Node's annotation. Newer volumes are kept too, and are listed as older ones go.
+const MAX_LISTED: usize = 1000;
+
+/// Kept volumes, and those that are being purged, by the hostname of their node.
+pub(super) const BY_KEEPING_HOST: Index = Index { name: "keeping host", values: keeping_host };
+
+fn keeping_host(volume: &CachedObject) -> Vec<String> {
+    Vec::from_iter(volume.meta.has_finalizer(FINALIZER).then(|| host_of(volume)))
+}
+
+/// The keys of a volume and, if it is or was kept, of its node.
+pub(super) fn keys_of_volume(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let mut keys = Vec::from([Key::new(VOLUMES, delta.latest().key.clone())]);
+    if let Some(host) = delta.versions().flat_map(keeping_host).next() {
+        let nodes = cache.all(NODES).filter(|node| hostname(node) == host);
+        keys.extend(nodes.map(|node| Key::new(NODES, node.key.clone())));
+    }
+    keys
+}
+
+/// A node's own key, if it has or lists kept volumes.
+pub(super) fn key_of_node(cache: &InformerCache, node: &CachedObject) -> Option<Key> {
+    let has_volumes = cache.by_index(VOLUMES, &BY_KEEPING_HOST, hostname(node)).next().is_some();
+    let has_list = !node.field(&["metadata", "annotations", NODE_KEPT]).is_null();
+    (has_volumes || has_list).then(|| Key::new(NODES, node.key.clone()))
+}
+
+/// Whether a claim belongs to a generic ephemeral volume.
+pub(super) fn is_ephemeral(claim: &CachedObject) -> bool {
+    let mut owners = claim.meta.owner_references.iter();
+    owners.any(|owner| owner.controller && &*owner.api_version == "v1" && &*owner.kind == "Pod")
+}
+
+/// Begins to keep a released volume; `None` if it is to be deleted.
+pub(super) fn begin(cache: &InformerCache, volume: &CachedObject, ctx: &Ctx<'_>) -> Option<Plan> {
+    let setting_of = |object: &CachedObject| annotation(object, KEEP_DELETED).parse::<bool>().ok();
+    let cluster_default = || setting_of(cache.get(NAMESPACES, &ObjectKey::new("", "kube-system"))?);
+    let is_wanted = setting_of(volume).or(ctx.config.keep_deleted_volumes).or_else(cluster_default);
+
+    let retention = ctx.config.kept_volume_retention.unwrap_or(DEFAULT_RETENTION);
+    if is_wanted != Some(true) || retention.is_zero() {
+        return None;
+    }
+
+    let until = format!("{:.0}", ctx.now.checked_add(retention).unwrap_or(Timestamp::MAX));
+    let message = format!("Keeping the data until {until}; delete this volume to purge it");
+    let mut tree = with_finalizer(volume, FINALIZER);
+    tree["metadata"]["annotations"][KEPT_SINCE] = ctx.now.to_string().into();
+    tree["metadata"]["annotations"][KEPT_UNTIL] = until.into();
+
+    let write = Write::put_exact(VOLUMES, volume, "", tree);
+    Some(Plan::none().then_reported(write, event(volume, EventKind::Normal, "VolumeKept", message)))
+}
+
+/// Purges a kept volume when its time is over.
+pub(super) fn expire(volume: &CachedObject, now: Timestamp) -> Plan {
+    let Some(until) = annotated_time(&volume.tree(), KEPT_UNTIL) else {
+        let message = format!("The volume does not expire: {KEPT_UNTIL} is not an RFC 3339 time");
+        return Plan::none().with_event(event(
+            volume,
+            EventKind::Warning,
+            "InvalidExpiry",
+            message,
+        ));
+    };
+
+    if now < until {
+        return Plan::none().again_after(now.duration_until(until).unsigned_abs().min(RECHECK));
+    }
+    Plan::writes([purge(volume)].into())
+}
+
+/// Fails if the volume has been handed back or restored since it was cached.
+fn purge(volume: &CachedObject) -> Write {
+    Write::delete(VOLUMES, volume).if_unchanged(volume)
+}
+
+/// Purges the kept volumes whose space a node needs, and updates its list.
+pub(super) fn reconcile_node(cache: &InformerCache, node: &CachedObject) -> Plan {
+    let host = hostname(node);
+    let volumes = cache.by_index(VOLUMES, &BY_KEEPING_HOST, host);
+    let mut volumes: Vec<_> = volumes.map(|volume| (volume, volume.tree())).collect();
+    volumes.sort_by_cached_key(|(_, tree)| annotated_time(tree, KEPT_SINCE));
+    volumes.truncate(MAX_LISTED);
+
+    // A node can take another's hostname label, so all nodes with that label must agree.
+    let namesakes = cache.all(NODES).filter(|other| hostname(other) == host);
+    let namesakes: Vec<Value> = namesakes.map(CachedObject::tree).collect();
+
+    let mut plan = Plan::none();
+    for (volume, tree) in &volumes {
+        let is_needed = namesakes.iter().all(|node| needs_space_of(node, tree));
+        if is_needed && is_kept(tree) && is_still_released(cache, volume) {
+            let message = format!("Purging the kept data: node {host} is low on disk space");
+            let given_up = event(volume, EventKind::Warning, "VolumeGivenUp", message);
+            plan = plan.then_reported(purge(volume), given_up);
+        }
+    }
+
+    let names: Vec<&str> = volumes.iter().map(|(volume, _)| volume.key.name.as_str()).collect();
+    let list = names.join(",");
+    if list == annotation(node, NODE_KEPT) {
+        return plan;
+    }
+    let list = (!list.is_empty()).then_some(list);
+    let patch = json!({"metadata": {"annotations": {NODE_KEPT: list}}});
+    plan.then([Write::patch_exact(NODES, node, patch)].into())
+}
+
+fn needs_space_of(node: &Value, volume: &Value) -> bool {
+    let name = api::PersistentVolume(volume).metadata().name();
+    let annotations = api::Node(node).metadata().annotations();
+    if !annotations[NODE_GIVE_UP].is_null() {
+        return listed(node, NODE_GIVE_UP).any(|given_up| given_up == name);
+    }
+
+    // A kubelet of an earlier release reports only disk pressure, and only for its own disk.
+    let Some(dir) = annotations[VOLUMES_DIR].as_str() else { return false };
+    let default_path = format!("{dir}/{name}");
+    let mut conditions = api::Node(node).status().conditions();
+    volume["spec"]["local"]["path"] == default_path.as_str()
+        && conditions.any(|it| it.type_() == "DiskPressure" && it.status() == "True")
+}
+
+fn event(volume: &CachedObject, kind: EventKind, reason: &'static str, message: String) -> Event {
+    Event::about(volume, "v1", "PersistentVolume", kind, reason, message)
+}

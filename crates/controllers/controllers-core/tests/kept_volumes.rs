@@ -1,0 +1,175 @@
+//! The local-path provisioner keeps released volumes, and purges them.
+
+use jiff::SignedDuration;
+use knarr_json_core::{Value, json};
+use knarr_pod_api_core::kept_volumes::{
+    KEEP_DELETED, KEPT_UNTIL, NODE_GIVE_UP, NODE_KEPT, is_kept, unmark,
+};
+use knarr_pod_api_core::storage::{
+    LOCAL_PATH_PROVISIONER, LOCAL_VOLUMES_DIR, LOCAL_VOLUMES_RELEASED, PROVISIONED_BY,
+};
+
+use crate::sim::Sim;
+use crate::stale_volumes::{cluster_with, put_stale, run_plans};
+
+fn node(name: &str, host: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name,
+        "labels": {"kubernetes.io/hostname": host}, "annotations": {LOCAL_VOLUMES_DIR: "/v"}}})
+}
+
+fn released(name: &str) -> Value {
+    let host = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["n1"]});
+    json!({"apiVersion": "v1", "kind": "PersistentVolume",
+        "metadata": {"name": name, "annotations": {PROVISIONED_BY: LOCAL_PATH_PROVISIONER}},
+        "spec": {"persistentVolumeReclaimPolicy": "Delete", "local": {"path": format!("/v/{name}")},
+            "claimRef": {"namespace": "x", "name": "data", "uid": "old"},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [host]}]}}},
+        "status": {"phase": "Released"}})
+}
+
+fn cluster(default: &str) -> Sim {
+    let mut sim = cluster_with("local-path-provisioner");
+    sim.put(json!({"apiVersion": "v1", "kind": "Namespace",
+        "metadata": {"name": "kube-system", "annotations": {KEEP_DELETED: default}}}));
+    sim.put(node("n1", "n1"));
+    sim
+}
+
+fn with_kept_volume() -> Sim {
+    let mut sim = cluster("true");
+    put(&mut sim, released("pvc-b"));
+    assert!(is_kept(&first_volume(&sim)));
+    sim
+}
+
+fn put(sim: &mut Sim, object: Value) {
+    sim.put(object);
+    run_plans(sim);
+}
+
+fn put_annotated(sim: &mut Sim, mut object: Value, name: &str, value: &str) {
+    object["metadata"]["annotations"][name] = value.into();
+    put(sim, object);
+}
+
+fn annotate_first(sim: &mut Sim, plural: &str, name: &str, value: &str) {
+    let object = sim.all(plural).remove(0);
+    put_annotated(sim, object, name, value);
+}
+
+fn pass_hours(sim: &mut Sim, hours: i64) {
+    sim.now += SignedDuration::from_hours(hours);
+    run_plans(sim);
+}
+
+fn first_volume(sim: &Sim) -> Value {
+    sim.all("persistentvolumes").remove(0)
+}
+
+fn node_annotation(sim: &Sim, name: &str) -> String {
+    sim.all("nodes")[0]["metadata"]["annotations"][name].as_str().unwrap_or_default().to_owned()
+}
+
+#[test]
+fn setting_of_a_volume_overrides_the_default_of_the_cluster() {
+    for (default, own, expected) in
+        [("", "", false), ("true", "", true), ("true", "false", false), ("", "true", true)]
+    {
+        let mut sim = cluster(default);
+        put_annotated(&mut sim, released("pvc-b"), KEEP_DELETED, own);
+
+        assert_eq!(is_kept(&first_volume(&sim)), expected, "{default:?} {own:?}");
+        assert_eq!(node_annotation(&sim, LOCAL_VOLUMES_RELEASED).is_empty(), expected);
+    }
+}
+
+#[test]
+fn expired_volume_stays_until_its_node_has_removed_the_directory() {
+    let mut sim = with_kept_volume();
+    pass_hours(&mut sim, 23);
+    assert!(is_kept(&first_volume(&sim)));
+
+    pass_hours(&mut sim, 1);
+    assert!(!is_kept(&first_volume(&sim)));
+    assert_eq!(node_annotation(&sim, LOCAL_VOLUMES_RELEASED), "pvc-b");
+
+    annotate_first(&mut sim, "nodes", LOCAL_VOLUMES_RELEASED, "");
+    assert!(sim.all("persistentvolumes").is_empty());
+    assert_eq!(node_annotation(&sim, NODE_KEPT), "");
+}
+
+#[test]
+fn unreadable_expiry_purges_nothing() {
+    let mut sim = with_kept_volume();
+    annotate_first(&mut sim, "persistentvolumes", KEPT_UNTIL, "next week");
+    pass_hours(&mut sim, 48);
+    assert!(is_kept(&first_volume(&sim)));
+}
+
+#[test]
+fn stale_cache_does_not_purge_a_volume_that_was_handed_back() {
+    let mut sim = with_kept_volume();
+    let cached = first_volume(&sim);
+    let mut live = cached.clone();
+    unmark(&mut live);
+    live["status"]["phase"] = "Bound".into();
+    put_stale(&mut sim, &cached, live.clone());
+
+    pass_hours(&mut sim, 24);
+
+    assert_eq!(first_volume(&sim), live);
+    assert_eq!(node_annotation(&sim, LOCAL_VOLUMES_RELEASED), "");
+}
+
+#[test]
+fn node_lists_the_oldest_first_and_gives_up_only_its_own_volumes() {
+    let mut sim = with_kept_volume();
+    pass_hours(&mut sim, 1);
+    put(&mut sim, released("pvc-a"));
+    assert_eq!(node_annotation(&sim, NODE_KEPT), "pvc-b,pvc-a");
+
+    for host in ["n1", "n2"] {
+        put_annotated(&mut sim, node("n2", host), NODE_GIVE_UP, "pvc-a");
+        assert!(sim.all("persistentvolumes").iter().all(is_kept), "{host}");
+    }
+
+    annotate_first(&mut sim, "nodes", NODE_GIVE_UP, "pvc-b");
+    assert_eq!(node_annotation(&sim, LOCAL_VOLUMES_RELEASED), "pvc-b");
+}
+
+#[test]
+fn older_kubelet_gives_up_volumes_under_disk_pressure() {
+    let mut sim = with_kept_volume();
+    let mut node = sim.all("nodes").remove(0);
+    node["status"] = json!({"conditions": [{"type": "DiskPressure", "status": "True"}]});
+    put(&mut sim, node);
+    assert_eq!(node_annotation(&sim, LOCAL_VOLUMES_RELEASED), "pvc-b");
+}
+
+#[test]
+fn policy_retain_ends_the_expiry() {
+    let mut sim = with_kept_volume();
+    let mut volume = first_volume(&sim);
+    volume["spec"]["persistentVolumeReclaimPolicy"] = "Retain".into();
+    put(&mut sim, volume);
+    pass_hours(&mut sim, 48);
+
+    assert!(first_volume(&sim)["metadata"]["deletionTimestamp"].is_null());
+    assert_eq!(node_annotation(&sim, NODE_KEPT), "");
+}
+
+#[test]
+fn ephemeral_volume_of_an_earlier_release_is_marked_as_not_kept() {
+    let mut sim = cluster("true");
+    let mut volume = released("pvc-old");
+    volume["status"]["phase"] = "Bound".into();
+    sim.put(volume);
+
+    let pod =
+        json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "p", "controller": true});
+    let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+        "metadata": {"name": "data", "namespace": "x", "uid": "old", "ownerReferences": [pod]}});
+    put(&mut sim, claim);
+
+    assert_eq!(first_volume(&sim)["metadata"]["annotations"][KEEP_DELETED], "false");
+}

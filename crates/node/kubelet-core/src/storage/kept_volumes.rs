@@ -1,0 +1,172 @@
+//! When a node gives up the local volumes that are kept after their claims' deletion.
+//!
+//! They go oldest first, at a margin before the eviction thresholds. Until then their space counts
+//! as free, so a claim is not refused because of them, and a mere request purges nothing.
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use jiff::{SignedDuration, Timestamp};
+
+use crate::node::eviction::{DiskUse, Observation, Signal, Threshold};
+
+/// The margin above the highest eviction threshold, in percent of the capacity.
+const MARGIN_PERCENT: i64 = 5;
+/// How long evictions wait for kept volumes to go, which needs the control plane.
+const EVICTION_DELAY: SignedDuration = SignedDuration::from_secs(90);
+/// How long a file system may take to report the space of removed files, as Btrfs does.
+const SETTLING: SignedDuration = SignedDuration::from_secs(30);
+
+/// A kept volume that has a directory.
+#[derive(Clone, Debug)]
+pub struct KeptVolume {
+    /// The PersistentVolume's name.
+    pub name: String,
+    /// The device number of its file system.
+    pub device: u64,
+    /// The [`deficit`] of that file system.
+    pub deficit: DiskUse,
+    /// `None` if it cannot be measured.
+    pub usage: Option<DiskUse>,
+}
+
+/// The bytes and inodes that a file system lacks to be clear of the thresholds by the margin.
+pub fn deficit(
+    thresholds: &[Threshold],
+    bytes: Observation,
+    inodes: Option<Observation>,
+) -> DiskUse {
+    let lacking = |seen: Observation, signals: [Signal; 2]| {
+        let relevant = thresholds.iter().filter(|threshold| signals.contains(&threshold.signal));
+        let highest = relevant.map(|threshold| threshold.value.of(seen.capacity).value()).max();
+        let wanted = highest.unwrap_or(0).saturating_add(seen.capacity / 100 * MARGIN_PERCENT);
+        wanted.saturating_sub(seen.available).max(0)
+    };
+
+    let inode_signals = [Signal::NodeFsInodesFree, Signal::ImageFsInodesFree];
+    DiskUse {
+        bytes: lacking(bytes, [Signal::NodeFsAvailable, Signal::ImageFsAvailable]),
+        inodes: inodes.map_or(0, |seen| lacking(seen, inode_signals)),
+    }
+}
+
+/// Whether a [`deficit`] calls for giving up volumes.
+pub fn is_low(deficit: DiskUse) -> bool {
+    deficit.bytes > 0 || deficit.inodes > 0
+}
+
+/// Selects the volumes to give up.
+#[derive(Debug, Default)]
+pub struct Selector {
+    selected: Vec<String>,
+    /// When a selected volume was last found to be gone.
+    removed_at: Option<Timestamp>,
+}
+
+impl Selector {
+    /// The oldest volumes of each file system that cover its deficit. `volumes` are oldest first.
+    pub fn select(&mut self, volumes: &[KeptVolume], now: Timestamp) -> &[String] {
+        let exists = |name: &String| volumes.iter().any(|volume| volume.name == *name);
+        if !self.selected.iter().all(exists) {
+            self.removed_at = Some(now);
+        }
+
+        let mut selected = covering(volumes);
+        if self.removed_at.is_some_and(|at| now.duration_since(at).abs() < SETTLING) {
+            selected.retain(|name| self.selected.contains(name));
+        }
+        self.selected = selected;
+        &self.selected
+    }
+}
+
+fn covering(volumes: &[KeptVolume]) -> Vec<String> {
+    let mut deficits = BTreeMap::new();
+    let mut names = Vec::new();
+
+    for volume in volumes {
+        let deficit = deficits.entry(volume.device).or_insert(volume.deficit);
+        if is_low(*deficit) {
+            // A volume of unknown size may be enough, so newer ones wait until it is gone.
+            let freed = volume.usage.unwrap_or(*deficit);
+            deficit.bytes = deficit.bytes.saturating_sub(freed.bytes);
+            deficit.inodes = deficit.inodes.saturating_sub(freed.inodes);
+            names.push(volume.name.clone());
+        }
+    }
+    names
+}
+
+/// Limits the time for which the eviction manager counts kept volumes as free space.
+#[derive(Debug, Default)]
+pub struct EvictionDelay {
+    low_since: Option<Timestamp>,
+}
+
+impl EvictionDelay {
+    /// Whether they count now, given the [`deficit`] of the eviction manager's file systems.
+    pub fn applies(&mut self, deficit: DiskUse, now: Timestamp) -> bool {
+        self.low_since = is_low(deficit).then_some(self.low_since.unwrap_or(now));
+        self.low_since.is_some_and(|since| now.duration_since(since).abs() < EVICTION_DELAY)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::eviction::{ThresholdConfig, default_hard};
+
+    fn bytes(bytes: i64) -> DiskUse {
+        DiskUse { bytes, inodes: 0 }
+    }
+
+    fn volume(name: &str, device: u64, deficit: i64, usage: Option<i64>) -> KeptVolume {
+        KeptVolume { name: name.into(), device, deficit: bytes(deficit), usage: usage.map(bytes) }
+    }
+
+    fn at(second: i64) -> Timestamp {
+        Timestamp::from_second(second).unwrap()
+    }
+
+    #[test]
+    fn disk_is_low_five_percent_before_the_highest_threshold() {
+        let config = ThresholdConfig { hard: default_hard(), ..ThresholdConfig::default() };
+        let thresholds = config.thresholds().unwrap();
+        let free = |available| Observation { available, capacity: 1000 };
+        let check = |bytes, inodes| is_low(deficit(&thresholds, free(bytes), Some(free(inodes))));
+
+        assert_eq!([check(200, 100), check(199, 100), check(200, 99)], [false, true, true]);
+    }
+
+    #[test]
+    fn only_the_oldest_volumes_of_a_low_disk_are_given_up() {
+        let volumes = [
+            volume("roomy", 1, 0, Some(9)),
+            volume("oldest", 2, 10, Some(6)),
+            volume("unmeasured", 3, 10, None),
+            volume("older", 2, 10, Some(6)),
+            volume("new", 2, 10, Some(6)),
+            volume("newest", 3, 10, Some(6)),
+        ];
+        assert_eq!(covering(&volumes), ["oldest", "unmeasured", "older"]);
+    }
+
+    #[test]
+    fn next_volume_waits_until_freed_space_is_reported() {
+        let volumes = [volume("a", 1, 5, Some(6)), volume("b", 1, 5, Some(6))];
+        let mut selector = Selector::default();
+
+        assert_eq!(selector.select(&volumes, at(0)), ["a"]);
+        assert!(selector.select(&volumes[1..], at(1)).is_empty());
+        assert_eq!(selector.select(&volumes[1..], at(31)), ["b"]);
+    }
+
+    #[test]
+    fn evictions_wait_only_at_the_start_of_a_shortage() {
+        let mut delay = EvictionDelay::default();
+        let rounds = [(1, 0), (1, 80), (1, 90), (0, 100), (1, 110)];
+        let applies = rounds.map(|(deficit, second)| delay.applies(bytes(deficit), at(second)));
+        assert_eq!(applies, [true, true, false, false, true]);
+    }
+}
