@@ -87,6 +87,26 @@ fn encrypted_backup_restores_cluster_and_volumes_on_an_empty_host() {
 }
 
 #[test]
+fn scheduled_backup_includes_volumes() {
+    alone(|machine| {
+        let directory = machine.path("root/var/lib/knarr/volumes/pvc-a");
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(directory.join("rows"), "1").unwrap();
+
+        let mut command = machine.command(&format!("{UP} --backup-dir @backups --backup-volumes"));
+        let up = Running::start("up", command.arg("--backup-schedule=@every 24h"));
+        up.line("a backup", |line| line.contains("made a scheduled backup"));
+
+        let backup = fs::read_dir(machine.path("backups")).unwrap().next().unwrap().unwrap().path();
+        fs::remove_dir_all(&directory).unwrap();
+        machine
+            .knarr(&format!("restore --volumes-only {} @data @root", backup.display()))
+            .success();
+        assert!(directory.join("rows").exists());
+    });
+}
+
+#[test]
 fn node_keeps_a_bound_volume_that_it_is_asked_to_remove() {
     alone(|machine| {
         let mut first = machine.up();

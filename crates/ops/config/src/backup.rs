@@ -81,6 +81,11 @@ pub struct ScheduleFlags {
     #[arg(long, default_value_t = 5, value_name = "COUNT", requires = "backup_schedule")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     backup_retention: u16,
+    /// Include this machine's local volumes in scheduled backups.
+    ///
+    /// Each backup is a full, file-by-file copy, so --backup-dir should be on another disk.
+    #[arg(long, requires = "backup_dir")]
+    backup_volumes: bool,
     /// Encrypt scheduled backups to this age public key. May be repeated.
     #[arg(long, value_name = "KEY", requires = "backup_schedule")]
     backup_recipient: Vec<String>,
@@ -105,8 +110,14 @@ impl ScheduleFlags {
         given.map(PathBuf::from).chain([data_dir.join(DEFAULT_DIR)]).collect()
     }
 
-    /// `server` distinguishes this server's backups from others at the same destination.
-    pub fn config(&self, data_dir: &Path, server: &str) -> Result<Option<BackupSchedule>, Fatal> {
+    /// `server` distinguishes this server's backups from others at the same destination. `root` is
+    /// that of the machine's node.
+    pub fn config(
+        &self,
+        data_dir: &Path,
+        root: &Path,
+        server: &str,
+    ) -> Result<Option<BackupSchedule>, Fatal> {
         let Some(schedule) = self.backup_schedule.clone() else { return Ok(None) };
         // Fails now, not at the first backup, if a recipient is invalid.
         encryptor(&self.backup_recipient, None)?;
@@ -122,6 +133,9 @@ impl ScheduleFlags {
         let mut arguments = vec![format!("--data-dir={}", data_dir.display())];
         arguments.extend(self.backup_recipient.iter().map(|key| format!("--recipient={key}")));
         arguments.extend(endpoint.iter().map(|url| format!("--endpoint-url={url}")));
+        if self.backup_volumes {
+            arguments.extend(["--volumes".to_owned(), format!("--root-dir={}", root.display())]);
+        }
 
         let series = Series::new(&destination, server, endpoint);
         Ok(Some(BackupSchedule {

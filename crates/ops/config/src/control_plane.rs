@@ -92,9 +92,14 @@ impl ServerFlags {
     pub fn host_tasks(&self, root: Option<&Path>) -> Result<HostTasks, Fatal> {
         let parts = [self.cluster_name(), host_name(), self.backend.group.site.clone()];
         let server = parts.join("-");
+        let node_root = root.unwrap_or(Path::new("/"));
         Ok(HostTasks {
             manifests: self.add_ons.manifests(root, &self.data_dir),
-            backups: self.backups.config(&self.data_dir, server.trim_end_matches('-'))?,
+            backups: self.backups.config(
+                &self.data_dir,
+                node_root,
+                server.trim_end_matches('-'),
+            )?,
         })
     }
 
