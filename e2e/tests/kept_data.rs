@@ -105,3 +105,26 @@ fn kept_volumes_are_purged_for_space_on_request_and_with_the_history() {
         expect_purge(&newest, 0);
     });
 }
+
+#[test]
+fn log_of_a_replaced_pod_is_read_at_a_past_revision() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.import("busybox");
+
+        let revisions = ["first", "second"].map(|word| {
+            machine.kubectl("delete pod p --ignore-not-found");
+            let flags = "--image busybox:1 --image-pull-policy Never --restart Never";
+            machine.kubectl(&format!("run p {flags} -- echo {word}"));
+            machine.wait("pod/p", "jsonpath={.status.phase}=Succeeded");
+            revision(machine, word)
+        });
+        eventually(PATIENCE, "the first Pod's logs are removed", || {
+            let entries = fs::read_dir(machine.path("root/var/log/pods")).unwrap().flatten();
+            entries.filter(|entry| entry.path().is_dir()).count() == 1
+        });
+
+        let read = |at: String| machine.knarr(&format!("kubectl logs p --at {at} @kubeconfig"));
+        assert_eq!(revisions.map(|at| read(at).success()), ["first\n", "second\n"]);
+    });
+}

@@ -2,9 +2,9 @@
 //! history.
 //!
 //! A request gives the time in a header or a path prefix (`/at/WHEN/api/v1/…`). Only plain reads of
-//! stored objects are supported. Authorization uses the current rules, so a past role neither
-//! grants nor withholds access. A list at an older revision takes the same path: the shell's result
-//! becomes the storage of one response.
+//! stored objects and of logs are supported. Authorization uses the current rules, so a past role
+//! neither grants nor withholds access. A list at an older revision takes the same path: the
+//! shell's result becomes the storage of one response.
 //!
 //! Invariant: a role in a namespace gives no access to the history of an earlier namespace of that
 //! name, whose objects were another tenant's.
@@ -28,7 +28,7 @@ use knarr_mvcc_core::{KeyRange, Revision};
 use crate::call::{serves, unserved};
 use crate::response::Response;
 use crate::subresource::Subresource;
-use crate::{discovery, read};
+use crate::{discovery, read, streams};
 
 /// The revision at which the request's namespace was created, if `at` is before it and the user
 /// may not make this request in all namespaces.
@@ -66,6 +66,13 @@ pub(crate) async fn serve(
     let kind = info.kind.clone().ok_or_else(Status::no_such_path)?;
     if !serves(&kind, &info) {
         return Err(unserved(&kind, &info));
+    }
+    // A request for a Pod's facts arrives as one for its log.
+    if info.group.is_empty() && info.subresource == "log" && request.path.ends_with("/log") {
+        let (pod, _) =
+            object_at(exchange, request, &info, user, (&kind, &info.object), moment).await?;
+        let pod = pod.ok_or_else(|| Status::not_found(kind.group_resource(), &info.object.name))?;
+        return streams::past_log(&exchange.context(), &pod, &info, &request.query);
     }
     if Subresource::of(&kind, &info.subresource).is_none() {
         return Err(only_reads("only stored objects support point-in-time reads"));

@@ -7,6 +7,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_api_core::json::elements;
 use knarr_api_core::names::node_server_name;
 use knarr_api_core::{Cause, GroupResource, Kind, ObjectKey, Status, encoded};
 use knarr_apiserver_context_core::object::text;
@@ -52,6 +53,50 @@ pub(crate) fn log(
     let target = format!("/containerLogs/{namespace}/{name}/{container}?{query}");
     let (host, transport) = node_of(ctx, &pod)?;
     Ok(proxied(ProxyTarget { host, target, transport, mode: ProxyMode::Stream }))
+}
+
+/// Serves the log of the container instance that a Pod had in a past state.
+pub(crate) fn past_log(
+    ctx: &Context,
+    pod: &Value,
+    info: &RequestInfo,
+    query: &str,
+) -> Result<Response, Status> {
+    let mut causes = validate_log_options(&info.query)?;
+    if info.query.flag("follow") {
+        causes.push(Cause::forbidden("follow", "a past log cannot be followed"));
+    }
+    if !causes.is_empty() {
+        return Err(Status::invalid_options("PodLogOptions", &causes));
+    }
+
+    let ObjectKey { namespace, name } = &info.object;
+    let container = container_of(pod, info)?;
+    let attempt = attempt_of(pod, &container, &info.query).ok_or_else(|| {
+        Status::bad_request(format!(
+            "previous terminated container {container:?} in pod {name:?} not found"
+        ))
+    })?;
+
+    // The UID keeps out the Pods of an earlier namespace. An older kubelet lacks this path, and so
+    // cannot answer for another Pod of the name.
+    let uid = text(pod, "/metadata/uid");
+    let target = format!("/pastLogs/{namespace}/{name}/{uid}/{container}/{attempt}?{query}");
+    let (host, transport) = node_of(ctx, pod)?;
+    Ok(proxied(ProxyTarget { host, target, transport, mode: ProxyMode::Stream }))
+}
+
+/// The restart count of the requested instance; `None` if there is no previous one.
+fn attempt_of(pod: &Value, container: &str, query: &Query) -> Option<u64> {
+    let lists = ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"];
+    let mut statuses = lists.into_iter().flat_map(|list| elements(&pod["status"][list]));
+    let status = statuses.find(|status| status["name"] == container).unwrap_or(&Value::Null);
+    let restarts = status["restartCount"].as_u64().unwrap_or(0);
+
+    // During a back-off, the last instance is also the previous one.
+    let is_backing_off =
+        status["state"]["waiting"].is_object() && status["lastState"]["terminated"].is_object();
+    if query.flag("previous") && !is_backing_off { restarts.checked_sub(1) } else { Some(restarts) }
 }
 
 /// Validates PodLogOptions.
@@ -337,6 +382,19 @@ fn container_of(pod: &Value, info: &RequestInfo) -> Result<String, Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn past_status_selects_the_container_instance() {
+        let attempts = |state: Value, restarts: u64| {
+            let pod = json!({"status": {"containerStatuses": [{"name": "c", "state": state,
+                "restartCount": restarts, "lastState": {"terminated": {}}}]}});
+            ["", "previous=true"].map(|query| attempt_of(&pod, "c", &Query::parse(query)))
+        };
+
+        assert_eq!(attempts(json!({"running": {}}), 0), [Some(0), None]);
+        assert_eq!(attempts(json!({"running": {}}), 3), [Some(3), Some(2)]);
+        assert_eq!(attempts(json!({"waiting": {}}), 3), [Some(3), Some(3)]);
+    }
 
     #[test]
     fn proxy_path_is_forwarded_verbatim() {

@@ -139,3 +139,30 @@ fn volume_is_not_handed_back_once_its_purge_has_begun() {
     cluster.send(&ScriptRequest::new(Method::Delete, VOLUME));
     assert_eq!(ask(&mut cluster, "tenant", Method::Post, bound_at), "Lost");
 }
+
+#[test]
+fn log_of_a_deleted_pod_needs_access_to_logs_and_to_its_namespace() {
+    let mut cluster = cluster_with_users();
+    cluster.create(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"}}));
+    cluster.create(&json!({"apiVersion": "v1", "kind": "ServiceAccount",
+        "metadata": {"name": "default", "namespace": "shop"}}));
+    cluster.create(&json!({"apiVersion": "v1", "kind": "Pod",
+        "metadata": {"name": "p", "namespace": "shop"},
+        "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "i"}]}}));
+
+    let path = format!("{SHOP}/pods/p");
+    let uid = cluster.get(&path)["metadata"]["uid"].as_str().unwrap().to_owned();
+    let on_node = format!("/pastLogs/shop/p/{uid}/c/0?");
+    let log = format!("/at/{}{path}/log", cluster.keyspace().revision().0);
+    cluster.send(&ScriptRequest::new(Method::Delete, &format!("{path}?gracePeriodSeconds=0")));
+
+    let read = |cluster: &mut Cluster, user: &str| {
+        cluster.send(&ScriptRequest { user: user.into(), ..ScriptRequest::new(Method::Get, &log) })
+    };
+    assert!(read(&mut cluster, "tenant").contains(&on_node));
+    assert!(read(&mut cluster, "viewer").contains("403 Forbidden"));
+
+    replace_shop(&mut cluster);
+    assert!(read(&mut cluster, "tenant").contains("410 Expired"));
+    assert!(read(&mut cluster, "operator").contains(&on_node));
+}

@@ -21,8 +21,8 @@ mod storage;
 mod sync;
 
 pub use container::{
-    apparmor, config, dns_config, handlers, log_rotation, logs, mounts, running_pods, swap,
-    sysctls, termination,
+    apparmor, config, dns_config, handlers, log_rotation, log_tails, logs, mounts, running_pods,
+    swap, sysctls, termination,
 };
 pub use error::{ConfigError, DeviceError, SpecError};
 pub use images::{credential_provider, image_archives, image_gc, image_peers};

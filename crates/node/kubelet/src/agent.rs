@@ -597,6 +597,7 @@ fn serve_pods(
 /// Starts the tasks that need only the node, and returns their requests to sync Pods.
 fn spawn_node_tasks(tasks: &mut JoinSet<()>, node: &Arc<Node>) -> mpsc::Receiver<Resync> {
     let (resync, resyncs) = mpsc::channel(MAX_ITEMS);
+    tasks.spawn(crate::log_tails::LogTails::of(&node.config).expire());
     if let Some(folder) = node.config.static_pod_path.clone() {
         tasks.spawn(static_pods::run(node.clone(), folder));
     }

@@ -22,6 +22,7 @@ use tokio::sync::{Notify, watch};
 use tracing::{debug, info};
 
 use crate::agent::{Node, blocking};
+use crate::log_tails::LogTails;
 use crate::{key, log_links, log_rotation, node_status, prober};
 
 /// The minimum time between the stop signal and SIGKILL.
@@ -219,7 +220,9 @@ pub(crate) async fn remove(node: &Node, id: &str, logs: Logs) -> Result<(), CriE
         && logs == Logs::Remove
     {
         log_links::remove(node, &labels, id).await;
+        let tails = LogTails::of(&node.config);
         blocking(move || {
+            tails.save(log_path.as_ref());
             if let Err(error) = log_rotation::remove(&log_path) {
                 debug!(log_path, %error, "a log stays");
             }

@@ -35,6 +35,7 @@ mod limitations;
 mod local_volumes;
 mod log_links;
 mod log_rotation;
+mod log_tails;
 mod logs;
 mod machine;
 mod metrics;

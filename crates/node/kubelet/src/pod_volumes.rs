@@ -33,6 +33,7 @@ use tracing::{info, warn};
 use crate::agent::{Node, blocking};
 use crate::csi::{self, PodMounts};
 use crate::dra::PodClaims;
+use crate::log_tails::LogTails;
 use crate::secret_configmap_manager::{CachedObject, request_token, seed};
 use crate::{files, node_status, now, single_pod_volumes as single_pod, volume_dirs};
 
@@ -197,7 +198,12 @@ impl PodVolumes {
         self.unmount(node, pod).await.or_fail(FailureReason::FailedKillPod)?;
         node.usage.forget(pod.metadata.uid.as_deref().unwrap_or_default());
         let paths = node.paths(pod);
-        blocking(move || files::remove_pod(&paths)).await.or_fail(FailureReason::FailedKillPod)
+        let tails = LogTails::of(&node.config);
+        let removal = blocking(move || {
+            tails.save_all(paths.logs.as_ref());
+            files::remove_pod(&paths)
+        });
+        removal.await.or_fail(FailureReason::FailedKillPod)
     }
 
     /// Whether all volumes and devices are ready.

@@ -31,6 +31,7 @@ use tracing::{debug, warn};
 
 use crate::agent::Node;
 use crate::authorization::NodeAttributes;
+use crate::log_tails::LogTails;
 use crate::logs::{Follow, Log, LogOptions};
 use crate::pod_workers::{LocalPod, PodsRequest, local_pods};
 use crate::query::Query;
@@ -343,6 +344,12 @@ async fn session(
             let log = container_logs(node, &pod, container, options).await;
             streams::over_socket(&mut request, log)
         }
+        ["pastLogs", namespace, pod, uid, container, attempt] => {
+            let query = Query::parse(request.uri().query().unwrap_or_default());
+            let file = format!("{namespace}_{pod}_{uid}/{container}/{attempt}.log");
+            let log = past_log(node, &file, LogOptions::parse(&query, now()));
+            streams::over_socket(&mut request, log)
+        }
         _ => answer(404, "404 page not found"),
     }
 }
@@ -391,6 +398,21 @@ async fn container_logs(
             Err(error) => answer(500, format!("failed to follow the log: {error}")),
         };
     }
+    unfollowed(log)
+}
+
+/// Serves the log of one container instance, whose Pod may have been deleted.
+fn past_log(node: &Node, file: &str, options: LogOptions) -> Answer {
+    match LogTails::of(&node.config).open(&node.config.logs_dir.join(file), options) {
+        Ok(log) => unfollowed(log),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            answer(404, "the container never started, or its node no longer keeps its log")
+        }
+        Err(error) => answer(500, format!("failed to read the log: {error}")),
+    }
+}
+
+fn unfollowed(log: Log) -> Answer {
     body(stream::unfold(log, |mut log| async {
         // A read error ends the response, as the end of the log does.
         let bytes = log.read().ok()??;

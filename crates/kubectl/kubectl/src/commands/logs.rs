@@ -107,6 +107,7 @@ fn check_flags(flags: &Invocation<'_>, container: &str) -> Result<()> {
             flags.is_set("container") && flags.args.len() == 2,
             "only one of -c or an inline [CONTAINER] arg is allowed",
         ),
+        (flags.has("at") && flags.is_on("follow"), "--at cannot be used with --follow"),
         (flags.integer("limit-bytes") < 0, "--limit-bytes must be greater than 0"),
         (flags.duration("since").is_negative(), "--since must be greater than 0"),
         (flags.integer("tail") < -1, "--tail must be greater than or equal to -1"),

@@ -40,6 +40,7 @@ pub(super) fn pods_of(cx: &Context<'_>, owner: &Value) -> Result<Vec<Value>> {
     let request = request.param("labelSelector", &selector);
     let mut selected = cx.list(&request)?;
     if selected.is_empty() {
+        Error::when(cx.flags.has("at"), "there were no Pods at that time")?;
         let deadline = cx.deadline("pod-running-timeout");
         let first = watch::until(cx.api()?, request, deadline, watch::TIMED_OUT, &mut |pod| {
             Ok(pod.map_or(ControlFlow::Continue(()), ControlFlow::Break))

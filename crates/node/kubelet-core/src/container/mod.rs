@@ -7,6 +7,7 @@ pub(crate) mod container_hash;
 pub mod dns_config;
 pub mod handlers;
 pub mod log_rotation;
+pub mod log_tails;
 pub mod logs;
 pub mod mounts;
 mod oom;

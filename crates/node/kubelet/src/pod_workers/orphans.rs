@@ -16,6 +16,7 @@ use tracing::{info, warn};
 
 use super::{PodWorkers, RUNTIME_RETRY, Removal, deleted};
 use crate::agent::{Node, blocking};
+use crate::log_tails::LogTails;
 use crate::pod_volumes::release_volumes;
 use crate::{csi, files};
 
@@ -110,7 +111,12 @@ async fn remove_folders(node: Arc<Node>, uid: String) -> String {
         );
     }
 
-    match blocking(move || files::remove_pod(&paths)).await {
+    let tails = LogTails::of(&node.config);
+    let removal = blocking(move || {
+        tails.save_all(paths.logs.as_ref());
+        files::remove_pod(&paths)
+    });
+    match removal.await {
         Ok(()) => info!(uid, "removed the directories of an orphaned Pod"),
         Err(error) => warn!(uid, %error, "failed to remove the directories of an orphaned Pod"),
     }
