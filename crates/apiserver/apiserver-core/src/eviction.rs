@@ -4,7 +4,6 @@
 //! the same allowed disruption.
 
 use alloc::format;
-use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::{GroupResource, Kind, LabelSelector, Reason, Status};
