@@ -1,5 +1,5 @@
 # Tests an application on a rootless knarr cluster. Copy it to .github/workflows/, and see
-# docs/ci.md. This workflow has not been run on GitHub.
+# docs/install/ci.md. This workflow has not been run on GitHub.
 name: Test on knarr
 
 on: [push, pull_request]

@@ -1,4 +1,4 @@
-# A Lima virtual machine with a single-node knarr cluster. See docs/macos.md.
+# A Lima virtual machine with a single-node knarr cluster. See docs/install/macos.md.
 #
 #   limactl start --name knarr --param package="$PWD/knarr_0.4.0_arm64.deb" examples/lima.yaml
 #

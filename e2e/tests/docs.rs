@@ -8,62 +8,31 @@ use std::process::{Command, Stdio};
 
 use knarr_e2e::{Machine, Outcome, alone};
 
-/// The pages, each with a test of its own below.
-const PAGES: [&str; 48] = [
-    "../README",
-    "README",
-    "add-ons",
-    "automatic-certificates",
-    "backup",
-    "benchmarks",
-    "certificates",
-    "ci",
-    "cni",
-    "coming-from",
-    "compatibility",
-    "compatible-software",
-    "concepts",
-    "conformance",
-    "dashboard",
-    "data-plane",
-    "devices",
-    "differences",
-    "dns",
-    "drop-in",
-    "etcd",
-    "faq",
-    "glossary",
-    "high-availability",
-    "images",
-    "ingress-annotations",
-    "install",
-    "kubectl",
-    "load-balancers",
-    "local-development",
-    "macos",
-    "monitoring",
-    "network-policies",
-    "networking",
-    "nodes",
-    "raspberry-pi",
-    "requirements",
-    "rootless",
-    "scale",
-    "scheduling",
-    "security",
-    "storage",
-    "time-travel",
-    "traffic",
-    "troubleshooting",
-    "tutorial",
-    "upgrading",
-    "windows",
-];
 /// The pages whose `text` blocks are the output of their commands.
-const WITH_OUTPUT: [&str; 2] = ["nodes", "tutorial"];
+const WITH_OUTPUT: [&str; 2] = ["operate/add-node", "start/tutorial"];
 
 fn docs() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("docs")
+}
+
+/// The README and the pages of the manual, as paths from `docs` without the extension.
+fn pages() -> Vec<String> {
+    let root = docs();
+    let mut pages = vec!["../README".to_owned()];
+    let mut directories = vec![root.clone()];
+
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                directories.push(path);
+            } else if path.extension().is_some_and(|extension| extension == "md") {
+                let name = path.strip_prefix(&root).unwrap().with_extension("");
+                pages.push(name.display().to_string());
+            }
+        }
+    }
+    pages
 }
 
 /// A page's code blocks with this language tag.
@@ -119,27 +88,29 @@ fn typed(machine: &Machine, script: &str) -> Outcome {
     Outcome::of(command.env_remove("KUBECONFIG").env_remove("SUDO_UID").stdin(Stdio::null()))
 }
 
-/// Runs a page's code blocks in order.
-fn follow(machine: &Machine, page: &str) {
+/// Runs the pages' code blocks in order, on one cluster. A page follows those that it builds on.
+fn follow(machine: &Machine, pages: &[&str]) {
     isolate_default_dirs(machine);
     // The tutorial starts its own cluster.
-    if page != "tutorial" {
+    if !pages.contains(&"start/tutorial") {
         typed(machine, "knarr up --detach --wait 60s").success();
     }
     let nginx = machine.archive("nginx");
     typed(machine, &format!("knarr images import busybox.tar {}", nginx.display())).success();
 
-    let has_output = WITH_OUTPUT.contains(&page);
+    let script: String = pages.iter().flat_map(|page| blocks(page, "sh")).collect();
+    let has_output = pages.iter().any(|page| WITH_OUTPUT.contains(page));
     // The expected output is a terminal's: with standard error, and without bash's trace.
     let terminal = if has_output { "set +x; exec 2>&1\n" } else { "" };
-    let outcome = typed(machine, &format!("{terminal}{}", blocks(page, "sh").concat()));
+    let outcome = typed(machine, &format!("{terminal}{script}"));
 
     machine.record_cgroups();
     let reset = "for host in $(ls hosts); do ssh $host knarr reset --yes; done; knarr reset --yes";
     typed(machine, reset).success();
     let output = outcome.success();
     if has_output {
-        assert_has_words(&output, &blocks(page, "text").concat());
+        let expected: String = pages.iter().flat_map(|page| blocks(page, "text")).collect();
+        assert_has_words(&output, &expected);
     }
 }
 
@@ -157,97 +128,127 @@ fn assert_has_words(output: &str, expected: &str) {
 
 #[test]
 fn backup_page_commands_succeed() {
-    alone(|machine| follow(machine, "backup"));
+    alone(|machine| follow(machine, &["operate/backup", "operate/undo", "reference/backups"]));
 }
 
 #[test]
 fn certificates_page_commands_succeed() {
-    alone(|machine| follow(machine, "certificates"));
+    alone(|machine| {
+        follow(machine, &["operate/certificates", "operate/rotate-ca", "reference/certificates"])
+    });
 }
 
 #[test]
 fn devices_page_commands_succeed() {
-    alone(|machine| follow(machine, "devices"));
+    alone(|machine| follow(machine, &["workloads/devices"]));
 }
 
 #[test]
 fn high_availability_page_commands_succeed() {
-    alone(|machine| follow(machine, "high-availability"));
+    alone(|machine| {
+        follow(
+            machine,
+            &["operate/high-availability", "operate/api-address", "operate/remove-server"],
+        )
+    });
 }
 
 #[test]
 fn disaster_recovery_commands_succeed() {
     alone(|machine| {
         isolate_default_dirs(machine);
-        let script = blocks("high-availability", "sh sites").concat();
-        let output = typed(machine, &script).success();
+        let setup = blocks("operate/sites", "sh sites").concat();
+        let recovery = blocks("operate/disaster-recovery", "sh sites").concat();
+
+        let output = typed(machine, &format!("{setup}{recovery}")).success();
         assert!(output.contains("far is a follower"), "{output}");
     });
 }
 
 #[test]
 fn images_page_commands_succeed() {
-    alone(|machine| follow(machine, "images"));
+    alone(|machine| follow(machine, &["workloads/images", "workloads/registries"]));
 }
 
 #[test]
 fn install_page_commands_succeed() {
-    alone(|machine| follow(machine, "install"));
+    alone(|machine| {
+        follow(
+            machine,
+            &[
+                "install/packages",
+                "install/configuration",
+                "install/multiple-clusters",
+                "operate/upgrade",
+            ],
+        )
+    });
 }
 
 #[test]
 fn kubectl_page_commands_succeed() {
-    alone(|machine| follow(machine, "kubectl"));
+    alone(|machine| follow(machine, &["reference/kubectl"]));
 }
 
 #[test]
 fn monitoring_page_commands_succeed() {
-    alone(|machine| follow(machine, "monitoring"));
+    alone(|machine| follow(machine, &["reference/monitoring", "operate/monitoring"]));
 }
 
 #[test]
 fn network_policies_page_commands_succeed() {
-    alone(|machine| follow(machine, "network-policies"));
+    alone(|machine| follow(machine, &["workloads/network-policies"]));
 }
 
 #[test]
 fn networking_page_commands_succeed() {
-    alone(|machine| follow(machine, "networking"));
+    alone(|machine| follow(machine, &["workloads/services", "reference/networking"]));
 }
 
 #[test]
 fn nodes_page_commands_succeed() {
-    alone(|machine| follow(machine, "nodes"));
+    alone(|machine| follow(machine, &["operate/add-node", "operate/remove-node"]));
 }
 
 #[test]
 fn requirements_page_commands_succeed() {
-    alone(|machine| follow(machine, "requirements"));
+    alone(|machine| follow(machine, &["install/requirements"]));
 }
 
 #[test]
 fn security_page_commands_succeed() {
-    alone(|machine| follow(machine, "security"));
+    alone(|machine| {
+        follow(
+            machine,
+            &[
+                "operate/hardening",
+                "operate/access",
+                "operate/audit",
+                "operate/encryption",
+                "reference/limits",
+            ],
+        )
+    });
 }
 
 #[test]
 fn storage_page_commands_succeed() {
-    alone(|machine| follow(machine, "storage"));
+    alone(|machine| follow(machine, &["workloads/storage", "workloads/csi"]));
 }
 
 #[test]
 fn traffic_page_commands_succeed() {
-    alone(|machine| follow(machine, "traffic"));
+    alone(|machine| follow(machine, &["workloads/ingress", "workloads/tls"]));
 }
 
 #[test]
 fn troubleshooting_page_commands_succeed() {
-    alone(|machine| follow(machine, "troubleshooting"));
+    alone(|machine| follow(machine, &["diagnose/troubleshooting"]));
 }
 
 #[test]
 fn tutorial_page_commands_succeed() {
-    alone(|machine| follow(machine, "tutorial"));
+    alone(|machine| follow(machine, &["start/tutorial"]));
 }
 
 /// The knarr command lines in a script.
@@ -266,8 +267,8 @@ fn documented_commands_that_are_not_run_are_parsed() {
     alone(|machine| {
         isolate_default_dirs(machine);
         let mut count = 0;
-        for page in PAGES {
-            for line in blocks(page, "sh parsed").iter().flat_map(|block| lines(block)) {
+        for page in pages() {
+            for line in blocks(&page, "sh parsed").iter().flat_map(|block| lines(block)) {
                 // `--help` succeeds only if the arguments before it are valid.
                 typed(machine, &format!("ssh() {{ echo x; }}; {line} --help")).success();
                 count += 1;
@@ -281,22 +282,17 @@ fn documented_commands_that_are_not_run_are_parsed() {
 }
 
 #[test]
-fn every_docs_page_is_listed_and_its_commands_have_a_test() {
-    let pages = fs::read_dir(docs()).unwrap().map(|entry| entry.unwrap().path());
-    let pages = pages.filter(|path| path.extension().is_some_and(|end| end == "md"));
-    for page in pages {
-        let name = page.file_stem().unwrap().to_string_lossy().into_owned();
-        assert!(PAGES.contains(&&*name), "{name} is not in PAGES");
-    }
+fn every_page_with_commands_has_a_test() {
+    let source: String = include_str!("docs.rs").split_whitespace().collect();
+    let calls = source.split("follow(machine,&[").skip(1);
+    let lists = calls.filter_map(|call| call.split(']').next());
+    let tested: Vec<&str> = lists.flat_map(|list| list.split('"')).collect();
 
-    let source = include_str!("docs.rs");
-    for page in PAGES {
-        let has_test = source.contains(&format!("follow(machine, \"{page}\")"));
-        assert_eq!(
-            has_test,
-            !blocks(page, "sh").is_empty(),
-            "{page} needs a test, or has none to do"
-        );
+    // The command line reference is generated, and its blocks are the examples of `--help`.
+    for page in pages().into_iter().filter(|page| page != "reference/cli") {
+        let has_test = tested.contains(&page.as_str());
+        let has_commands = !blocks(&page, "sh").is_empty();
+        assert_eq!(has_test, has_commands, "{page} needs a test, or has no commands for its test");
     }
 }
 

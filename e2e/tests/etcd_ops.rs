@@ -242,7 +242,7 @@ fn metrics(page: &str) -> BTreeMap<String, (String, BTreeSet<String>)> {
 
 /// Whether the docs list a metric as missing; `*` matches the rest of a name.
 fn is_documented_as_missing(name: &str) -> bool {
-    let text = include_str!("../../docs/etcd.md");
+    let text = include_str!("../../docs/reference/etcd.md");
     let table = text.split("| not there | because |").nth(1).unwrap().split("\n\n").next().unwrap();
     let first = table.lines().filter_map(|row| row.split('|').nth(1));
     let mut names = first.flat_map(|cell| cell.split('`').skip(1).step_by(2));

@@ -1,4 +1,4 @@
-//! Multi-site control planes, set up as in `docs/high-availability.md`: nodes and components
+//! Multi-site control planes, set up as in `docs/operate/sites.md`: nodes and components
 //! survive the loss of a site or a region, and the expiry of their certificates.
 
 use std::fs;

@@ -1,5 +1,5 @@
 //! Measures the real binary against the targets in `docs/contributing/performance.md`.
-//! `docs/benchmarks.md` has the results.
+//! `docs/reference/benchmarks.md` has the results.
 //!
 //! Benchmarks run in their own namespaces, so they can use fixed ports and addresses, every process
 //! there belongs to the cluster, and nothing survives a failure.

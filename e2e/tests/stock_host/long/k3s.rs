@@ -1,4 +1,4 @@
-//! Follows the steps of docs/coming-from.md on a stock host, with stand-ins for k3s's programs.
+//! Follows docs/install/from-k3s.md on a stock host, with stand-ins for k3s's programs.
 
 use std::fs;
 use std::path::PathBuf;
@@ -107,7 +107,7 @@ fn archive(machine: &Machine) -> PathBuf {
 #[test]
 fn k3s_server_is_taken_over_and_given_back_as_documented() {
     alone_within(LIMIT, |machine| {
-        let steps = blocks("coming-from", "sh parsed");
+        let steps = blocks("install/from-k3s", "sh parsed");
         let [dry_run, stop, import, start, check, switch, go_back, ..] = &steps[..] else {
             panic!("{steps:?}")
         };
