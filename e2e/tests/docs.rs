@@ -134,7 +134,7 @@ fn backup_page_commands_succeed() {
 #[test]
 fn certificates_page_commands_succeed() {
     alone(|machine| {
-        follow(machine, &["operate/certificates", "operate/rotate-ca", "reference/certificates"])
+        follow(machine, &["operate/certificates", "operate/rotate-ca", "reference/certificates"]);
     });
 }
 
@@ -149,7 +149,7 @@ fn high_availability_page_commands_succeed() {
         follow(
             machine,
             &["operate/high-availability", "operate/api-address", "operate/remove-server"],
-        )
+        );
     });
 }
 
@@ -181,7 +181,7 @@ fn install_page_commands_succeed() {
                 "install/multiple-clusters",
                 "operate/upgrade",
             ],
-        )
+        );
     });
 }
 
@@ -227,7 +227,7 @@ fn security_page_commands_succeed() {
                 "operate/encryption",
                 "reference/limits",
             ],
-        )
+        );
     });
 }
 
