@@ -327,7 +327,7 @@ fn ingress_classes_are_served_while_the_flag_lists_them() {
 
 #[test]
 fn every_documented_annotation_has_a_case() {
-    let page = include_str!("../../docs/ingress-annotations.md");
+    let page = include_str!("../../docs/reference/ingress-annotations.md");
     let section = page.split("\n## ").find(|it| it.starts_with("Supported annotations")).unwrap();
     let cells = section.lines().filter_map(|line| line.strip_prefix("| `")?.split(" |").next());
     let names: Vec<_> =
@@ -351,5 +351,8 @@ fn docs_count_the_passing_cases_of_the_migration_suite() {
     let failing = tests("~ ");
     let count = passing.difference(&failing).count();
     let sentence = format!("passes {count} of the {} tests", count + failing.len() + 88);
-    assert!(include_str!("../../docs/ingress-annotations.md").contains(&sentence), "{sentence}");
+    assert!(
+        include_str!("../../docs/reference/ingress-annotations.md").contains(&sentence),
+        "{sentence}"
+    );
 }

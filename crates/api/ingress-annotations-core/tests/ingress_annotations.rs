@@ -27,7 +27,7 @@ proptest! {
 
 #[test]
 fn docs_list_every_annotation() {
-    let page = include_str!("../../../../docs/ingress-annotations.md");
+    let page = include_str!("../../../../docs/reference/ingress-annotations.md");
     for name in Settings::NAMES {
         assert!(page.contains(&format!("`{name}`")), "{name}");
     }

@@ -204,7 +204,7 @@ catalog! {
     }
 
     mod etcd "etcd API"
-        "`/metrics` on the [etcd API](../etcd.md#health-and-metrics)'s client and metrics URLs. \
+        "`/metrics` on the [etcd API](etcd.md#health-and-metrics)'s client and metrics URLs. \
          Members of a Raft group omit the metrics marked as standalone."
     {
         Gauge etcd_cluster_version(&["cluster_version"])
@@ -278,7 +278,7 @@ catalog! {
 
     mod replication "Replication"
         "`/metrics` of both the API server and the etcd API, on members of a [Raft \
-         group](../high-availability.md)."
+         group](../operate/high-availability.md)."
     {
         Gauge knarr_group_checked_revision
             "Revision of the last state hash of the corruption check.";

@@ -19,8 +19,8 @@ fn reference() -> String {
     let mut out = "# Metrics reference\n\n\
          <!-- Generated from crates/client/metrics-core/src/catalog.rs. Do not edit. -->\n\n\
          Every Prometheus metric that knarr exports, by endpoint. A metric with labels has no \
-         samples until there is something to measure. [Monitoring](../monitoring.md) explains \
-         how to scrape the endpoints.\n"
+         samples until there is something to measure. [Monitoring](../operate/monitoring.md) \
+         explains how to scrape the endpoints.\n"
         .to_owned();
     for Section { title, endpoint, metrics, .. } in SECTIONS {
         out += &format!("\n## {title}\n\n{endpoint}\n\n");

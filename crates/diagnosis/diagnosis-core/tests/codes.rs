@@ -5,7 +5,7 @@ use knarr_test_runner::{golden, test_path};
 
 const INTRODUCTION: &str = "# Codes of `knarr why`
 
-Each finding in the JSON output of [`knarr why`](../troubleshooting.md#output-for-scripts) and
+Each finding in the JSON output of [`knarr why`](diagnosis.md#output-for-scripts) and
 `knarr trace` has a `code`. A code keeps its name and meaning in later releases, which may add codes
 and find a more specific one. The text of a finding may change.
 ";

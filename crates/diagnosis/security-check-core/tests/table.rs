@@ -29,7 +29,7 @@ fn reference_page_lists_every_check() {
     let mut page = format!(
         "# Security checks
 
-The checks of [`knarr check security`](../security.md#checking-the-configuration). An ID keeps its
+The checks of [`knarr check security`](../operate/hardening.md). An ID keeps its
 meaning in later releases, which may add checks. The numbers are those of the related controls in
 version {BENCHMARK} of the CIS Kubernetes Benchmark. The checks are knarr's own, and the Center for
 Internet Security has not reviewed them.
