@@ -21,8 +21,8 @@ use crate::request_labels::RequestLabels;
 use crate::response::{Body, Response};
 use crate::watch::WatchStart;
 use crate::{
-    aggregation, audit, auth, bindings, discovery, flow, history, impersonation, multiplex, past,
-    pod_facts, projection, resource_metrics, tunnel, write,
+    aggregation, audit, auth, bindings, discovery, flow, history, impersonation, kept_volume,
+    multiplex, past, pod_facts, projection, resource_metrics, tunnel, write,
 };
 
 /// The limit on restarts of a request to fetch more authorization webhook results.
@@ -134,6 +134,9 @@ async fn authorize_and_dispatch(
     // The history API authorizes each object instead of its own path.
     if request.is_for_history() && !auth::is_anonymous(user) {
         return Box::pin(history::serve(exchange, request, &info, user)).await;
+    }
+    if kept_volume::is_requested(request, &info) {
+        return kept_volume::serve(exchange, request, &info, user).await;
     }
 
     let as_log = pod_facts::as_log(&info);

@@ -32,6 +32,7 @@ mod gated_defaults;
 mod history;
 pub mod identity_lease;
 mod impersonation;
+mod kept_volume;
 mod local_api_services;
 mod managed_fields;
 pub mod multiplex;

@@ -78,6 +78,9 @@ impl ServerFlags {
     pub fn controllers(&self) -> ControllersConfig {
         let mut controllers = self.controllers.config(self.features());
         controllers.controllers.extend(self.add_ons.controllers());
+        controllers.keep_deleted_volumes = self.retention.keep_deleted_volumes;
+        controllers.kept_volume_retention = Some(self.retention.history_retention);
+
         ControllersConfig {
             controllers,
             scheduling: self.scheduler.in_process(),
@@ -89,9 +92,14 @@ impl ServerFlags {
     pub fn host_tasks(&self, root: Option<&Path>) -> Result<HostTasks, Fatal> {
         let parts = [self.cluster_name(), host_name(), self.backend.group.site.clone()];
         let server = parts.join("-");
+        let node_root = root.unwrap_or(Path::new("/"));
         Ok(HostTasks {
             manifests: self.add_ons.manifests(root, &self.data_dir),
-            backups: self.backups.config(&self.data_dir, server.trim_end_matches('-'))?,
+            backups: self.backups.config(
+                &self.data_dir,
+                node_root,
+                server.trim_end_matches('-'),
+            )?,
         })
     }
 
