@@ -234,6 +234,10 @@ fn deleted_pod_is_diagnosed_from_history() {
         assert_has(&browser.text(".revision:last-child"), &["created by kubectl"]);
         assert!(!browser.text(".diff").contains("fieldsV1"));
         check_layout(browser, "revisions");
+        assert_has(&newest, &["user kubernetes-admin"]);
+        browser.follow("Edits");
+        assert_has(&browser.text(".rows"), &["kubernetes-admin changed", "knarr undo pod/report"]);
+        check_layout(browser, "edits");
         browser.follow("Summary");
 
         let revision = machine.value("pod/report", ".metadata.resourceVersion");

@@ -21,3 +21,5 @@ pub use timeline::{Entry, Show, Timeline, TimelineQuery, Verb};
 pub const TIMELINE_PATH: &str = "/history/timeline";
 /// The path of a [`Diff`].
 pub const DIFF_PATH: &str = "/history/diff";
+/// Explains a 404 of either path.
+pub const NOT_SERVED: &str = "this API server has no history API: it needs knarr 0.4 or later";

@@ -57,6 +57,12 @@ pub struct TimelineQuery {
 }
 
 impl TimelineQuery {
+    /// The writes of one revision.
+    pub fn of_revision(scope: Scope, revision: u64) -> Self {
+        let since = revision.saturating_sub(1).to_string();
+        Self { scope, show: Show::All, since, until: revision.to_string(), limit: 1 }
+    }
+
     /// The path and query.
     pub fn path(&self) -> String {
         format!(

@@ -19,7 +19,7 @@ type Entry = (&'static str, &'static str, char);
 
 /// The navigation, in groups.
 pub(crate) const MENU: [(&str, &[Entry]); 5] = [
-    ("", &[("", "Overview", 'o'), ("trace", "Trace", 't')]),
+    ("", &[("", "Overview", 'o'), ("trace", "Trace", 't'), ("history", "History", 'h')]),
     (
         "Workloads",
         &[
@@ -140,6 +140,7 @@ fn title(at: &Location) -> &str {
         View::Object(object) => &object.name,
         View::Search => "Search",
         View::Trace => "Trace a connection",
+        View::History => "History",
         View::Sites => "Sites",
         View::Unknown => "No such page",
     }
@@ -259,6 +260,7 @@ fn content(at: &Location, time: &Time) -> Markup {
             View::Search => div.card.flush { (part("search", false)) },
             View::Object(object) => (object_tabs(at, object)),
             View::Trace => (trace(at, time)),
+            View::History => div.card { (part("timeline", false)) },
             View::Sites => (part("sites", !at.is_past())),
             View::Unknown => div.card {
                 (Problem::Missing("This address is not a view.".into()).render(at))
@@ -307,7 +309,12 @@ fn list(at: &Location) -> Markup {
 
 fn object_tabs(at: &Location, object: &ObjectName) -> Markup {
     let logs = logs::has_logs(&object.resource).then_some(("logs", "Logs", 'l'));
-    let tabs = [("", "Summary", 'd'), ("yaml", "YAML", 'y'), ("revisions", "Revisions", 'r')];
+    let tabs = [
+        ("", "Summary", 'd'),
+        ("yaml", "YAML", 'y'),
+        ("revisions", "Revisions", 'r'),
+        ("edits", "Edits", 'e'),
+    ];
     let tabs = || tabs.into_iter().chain(logs);
     let current = tabs().map(|(tab, ..)| tab).find(|tab| *tab == at.get("tab")).unwrap_or("");
 
@@ -321,6 +328,7 @@ fn object_tabs(at: &Location, object: &ObjectName) -> Markup {
         @match current {
             "yaml" => div.card { (part("yaml", !at.is_past())) },
             "revisions" => (part(REVISIONS, false)),
+            "edits" => div.card { (part("timeline", false)) },
             "logs" => div.card { (part("logs", !at.is_past())) @if !at.is_past() { (log(at)) } },
             _ => (summary(at, &object.resource)),
         }

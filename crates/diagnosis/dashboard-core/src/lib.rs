@@ -33,6 +33,7 @@ mod sort;
 mod table;
 #[cfg(test)]
 mod tests;
+mod timeline;
 mod traffic;
 mod usage;
 mod widgets;
@@ -51,7 +52,7 @@ use problem::Problem;
 /// A part of a page that is computed from one snapshot.
 type Part = fn(&Location, &Snapshot) -> Result<maud::Markup, Problem>;
 
-const PARTS: [(&str, Part); 19] = [
+const PARTS: [(&str, Part); 20] = [
     ("causes", causes::render),
     ("capacity", overview::capacity),
     ("warnings", overview::warnings),
@@ -71,6 +72,7 @@ const PARTS: [(&str, Part); 19] = [
     ("logs", logs::render),
     ("path", connection::path),
     ("sites", sites::render),
+    ("timeline", timeline::render),
 ];
 
 /// The part with the revisions of an object; see [`revisions`].

@@ -8,6 +8,7 @@ use core::fmt;
 
 use knarr_api_core::encoded;
 use knarr_gostd_core::percent;
+use knarr_history_core::Scope;
 
 /// The parameters that stay when the view changes.
 const SCOPE: [&str; 2] = ["namespace", "at"];
@@ -38,6 +39,8 @@ pub enum View {
     Search,
     /// `/trace`.
     Trace,
+    /// `/history`.
+    History,
     /// `/sites`.
     Sites,
     /// Any other path.
@@ -85,6 +88,7 @@ impl Location {
             ["objects", resource, namespace, name] => object(resource, namespace, name),
             ["search"] => View::Search,
             ["trace"] => View::Trace,
+            ["history"] => View::History,
             ["sites"] => View::Sites,
             _ => View::Unknown,
         };
@@ -110,6 +114,14 @@ impl Location {
     /// The object that is shown.
     pub fn object(&self) -> Option<&ObjectName> {
         if let View::Object(object) = &self.view { Some(object) } else { None }
+    }
+
+    /// The object that is shown, else the selected namespace, for the history API.
+    pub fn history_scope(&self) -> Scope {
+        match self.object().cloned() {
+            Some(ObjectName { resource, namespace, name }) => Scope { resource, namespace, name },
+            None => Scope { namespace: self.namespace().into(), ..Scope::default() },
+        }
     }
 
     pub(crate) fn is_past(&self) -> bool {
@@ -170,6 +182,7 @@ impl fmt::Display for Location {
             View::Object(it) => ["objects", &it.resource, &it.namespace, &it.name].into(),
             View::Search => ["search"].into(),
             View::Trace => ["trace"].into(),
+            View::History => ["history"].into(),
             View::Sites => ["sites"].into(),
         };
 

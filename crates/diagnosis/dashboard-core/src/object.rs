@@ -242,6 +242,7 @@ fn revision(at: &Location, revision: &Revision) -> Markup {
                     @for change in &revision.changes {
                         (change.verb)
                         @if !change.manager.is_empty() { " by " (change.manager) }
+                        @if !change.user.is_empty() { " · user " (change.user) }
                     }
                     @if let Some(time) = revision.time { " · " (timestamp(time)) }
                 }

@@ -4,12 +4,13 @@ use maud::{Markup, html};
 
 use crate::frame::MENU;
 
-const KEYS: [(&str, &str); 8] = [
+const KEYS: [(&str, &str); 9] = [
     (":", "Search names and kinds"),
     ("/", "Filter the list or the log"),
     ("n", "Select a namespace"),
     ("j k", "Next and previous row; Enter opens it"),
     ("d y r l", "Summary, YAML, revisions and logs of the object or row"),
+    ("e", "Edits of the object"),
     ("w", "All columns of a list"),
     ("Esc", "Leave a field, or go up to the list"),
     ("?", "This help"),

@@ -301,3 +301,21 @@ fn runs_of_status_updates_are_collapsed() {
         ["Revision 4", "<details", "2 status updates", "Revision 2", "</details", "created"];
     assert_in_order(&html, &order);
 }
+
+#[test]
+fn timeline_links_to_a_deleted_object_and_shows_its_undo_command() {
+    let entry = json!({"revision": 7, "user": "<jane>", "byController": false, "verb": "deleted",
+        "changes": [], "object": {"apiVersion": "v1", "kind": "Service", "plural": "services",
+            "namespace": "a", "name": "web"}});
+    let page = Answer::Found(json!({"entries": [entry], "older": 6, "warnings": []}));
+
+    let html = Server::default().with("/history/timeline", page).part("timeline", "/history");
+    for part in [
+        "&lt;jane&gt;",
+        "/objects/services/a/web?at=6",
+        "knarr undo service/web -n a --revision 7",
+        "/history?page=6",
+    ] {
+        assert!(html.contains(part), "no {part} in {html}");
+    }
+}

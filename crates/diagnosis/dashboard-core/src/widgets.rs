@@ -77,10 +77,13 @@ fn remedy(remedy: &str, at: &Location) -> Markup {
     let (prose, command) = split_remedy(remedy);
     html! {
         @if !prose.is_empty() { p.remedy { strong { "Try: " } (prose) } }
-        @if !command.is_empty() {
-            div.command { code { (command) (at.flags) } button.copy type="button" { "Copy" } }
-        }
+        @if !command.is_empty() { (copyable(command, at)) }
     }
+}
+
+/// A command for this cluster, with a button that copies it.
+pub(crate) fn copyable(command: &str, at: &Location) -> Markup {
+    html! { div.command { code { (command) (at.flags) } button.copy type="button" { "Copy" } } }
 }
 
 /// The causes and remedies of a finding, without its own text.

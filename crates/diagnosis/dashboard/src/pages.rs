@@ -56,7 +56,8 @@ async fn part(cluster: &Cluster, name: &str, at: &Location) -> Result<String, Er
     Ok(match name {
         REVISIONS => match cluster.ask(|it| knarr_dashboard_core::object_path(at, it)).await? {
             Ok(path) => {
-                let history = cluster.history(&path, REVISION_COUNT).await?;
+                let mut history = cluster.history(&path, REVISION_COUNT).await?;
+                cluster.add_users(at.history_scope(), &mut history.revisions).await?;
                 knarr_dashboard_core::revisions(at, &history.revisions, history.older)
             }
             Err(ErrorHtml(html)) => html,

@@ -48,6 +48,8 @@ pub struct Change {
     pub verb: &'static str,
     /// The field manager that wrote last; empty if unknown.
     pub manager: String,
+    /// `admin`, or `admin as jane`; empty if unknown or not looked up.
+    pub user: String,
     /// Empty if only hidden fields changed.
     pub lines: Vec<Line>,
     /// Whether it is an update that changed nothing outside `status`.
@@ -126,6 +128,7 @@ impl Change {
             namespace: text(object, "/metadata/namespace").into(),
             verb,
             manager: manager(old, new).unwrap_or_default().into(),
+            user: String::new(),
             lines: diff(&old_yaml, &new_yaml),
             is_status_only: without_status(old) == without_status(new),
         }

@@ -193,7 +193,7 @@ pub(crate) fn abbreviated_list(names: impl Iterator<Item = impl ToString>) -> St
 }
 
 /// Replaces control characters, because some of the text comes from containers and users.
-pub(crate) fn visible(text: &str) -> String {
+pub fn visible(text: &str) -> String {
     let shown = |c: char| match c {
         '\t' => ' ',
         // These change the direction of the text after them.

@@ -7,6 +7,7 @@ use core::fmt;
 
 use knarr_api_core::{Catalog, Kind, ObjectKey, Resource, encoded};
 use knarr_gostd_core::spelling::nearest;
+use knarr_history_core::Scope;
 use knarr_json_core::{Value, json};
 
 use crate::object::{singular, strings};
@@ -109,6 +110,15 @@ impl Target {
     pub(crate) fn namespace(&self) -> &str {
         let rest = self.path.split_once("/namespaces/").and_then(|(_, rest)| rest.split_once('/'));
         rest.map_or("", |(namespace, _)| namespace)
+    }
+
+    /// The object, for the history API. Without a name, it is all objects of the kind.
+    pub fn scope(&self) -> Scope {
+        Scope {
+            resource: self.resource.clone(),
+            namespace: self.namespace().into(),
+            name: self.name.clone(),
+        }
     }
 
     pub(crate) fn reference(&self) -> Reference {

@@ -6,3 +6,4 @@ mod codes;
 mod golden;
 mod hostile;
 mod projection;
+mod timeline;

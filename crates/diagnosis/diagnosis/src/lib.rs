@@ -3,6 +3,7 @@
 mod fetch;
 mod history;
 mod regression;
+mod timeline;
 
 use std::fmt;
 
@@ -91,6 +92,11 @@ impl Cluster {
     #[must_use]
     pub fn with_max_items(self, count: usize) -> Self {
         Self { max_items: Some(count), ..self }
+    }
+
+    /// The client, which reads the present.
+    pub fn client(&self) -> &Client {
+        &self.client
     }
 
     /// The API server's URL.

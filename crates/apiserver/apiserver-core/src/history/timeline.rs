@@ -150,5 +150,9 @@ fn is_likely_by_controller(old: &Value, new: &Value) -> bool {
         return CONTROLLER_MANAGERS.contains(&text(newest, "/manager"));
     }
 
-    is_terminating(old) || is_generated(old) || controller_of(old).is_some()
+    // A second write of the same fields within a second leaves no trace in `managedFields`.
+    let rollout = "/metadata/annotations/deployment.kubernetes.io~1revision";
+    let is_rollout = !old.is_null() && !new.is_null() && text(old, rollout) != text(new, rollout);
+
+    is_rollout || is_terminating(old) || is_generated(old) || controller_of(old).is_some()
 }
