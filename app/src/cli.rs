@@ -42,6 +42,7 @@ use crate::commands::dns::{self, DnsRoleFlags};
 use crate::commands::down::{self, DownFlags};
 use crate::commands::encryption::{self, EncryptionFlags};
 use crate::commands::gateway::{self, GatewayRoleFlags};
+use crate::commands::history::{self, TimelineFlags};
 use crate::commands::hollow::{self, HollowFlags};
 use crate::commands::images::{self, ImagesCommand, ImagesFlags};
 use crate::commands::kube_apiserver::{self, ApiServerFlags};
@@ -60,6 +61,7 @@ use crate::commands::store::{self, StoreFlags};
 use crate::commands::support_bundle::{self, SupportFlags};
 use crate::commands::token::{self, TokenFlags};
 use crate::commands::trace::{self, TraceFlags};
+use crate::commands::undo::{self, UndoFlags};
 use crate::commands::upgrade::{self, UpgradeFlags};
 use crate::commands::version::{self, VersionFlags};
 use crate::commands::volumes::{self, VolumesFlags};
@@ -156,6 +158,13 @@ pub(crate) enum Command {
     Why(WhyFlags),
     /// Trace a connection through DNS, Ingresses, Services, network policies and routes.
     Trace(TraceFlags),
+    /// List who changed what, with the command that undoes each edit.
+    History(TimelineFlags),
+    /// Take back an object's last edit or its deletion, with the data of local volumes.
+    ///
+    /// A deleted namespace comes back with its contents, a CRD with its objects, and any object
+    /// with its dependents. It needs your own permissions for each write, and passes admission.
+    Undo(UndoFlags),
     /// Open a read-only web dashboard: causes of problems, objects, and past states.
     ///
     /// It listens on loopback, and reads with the credentials of the kubeconfig.
@@ -431,6 +440,8 @@ fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
         Command::Sites(flags) => process::run(|_| sites::run(flags)),
         Command::Why(flags) => process::run(|_| why::run(flags)),
         Command::Trace(flags) => process::run(|_| trace::run(flags)),
+        Command::History(flags) => process::run(|_| history::run(flags)),
+        Command::Undo(flags) => undo::run(&flags),
         Command::Dashboard(flags) => process::run(|shutdown| dashboard::run(flags, shutdown)),
         Command::Down(flags) => process::run(|_| down::run(flags)),
         Command::Reset(flags) => process::run(|_| reset::run(flags)),

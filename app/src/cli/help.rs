@@ -17,7 +17,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
         "Local clusters",
         &[CREATE, DELETE, "up", "down", "reset", "status", "images", "kubeconfig", "kubectl"],
     ),
-    ("Diagnosis", &["why", "trace", "dashboard", "check", "support-bundle"]),
+    ("Diagnosis", &["why", "trace", "history", "undo", "dashboard", "check", "support-bundle"]),
     ("Several machines", &["server", "agent", "token", "sites"]),
     (
         "Operations",

@@ -4,7 +4,6 @@ use std::process::{Command, Stdio};
 
 use clap::Args;
 use knarr_dashboard::Dashboard;
-use knarr_diagnosis_core::quoted;
 use knarr_process::fatal::Fatal;
 use knarr_process::output::print_line;
 use knarr_process::process::ShutdownSignal;
@@ -29,7 +28,7 @@ pub(crate) async fn run(flags: DashboardFlags, mut shutdown: ShutdownSignal) -> 
     let port = flags.listen_port.unwrap_or(0);
     let server = cluster.server().to_owned();
     let dashboard =
-        Dashboard::bind(cluster, port, selection(&flags.cluster)).await.map_err(|error| {
+        Dashboard::bind(cluster, port, flags.cluster.selection()).await.map_err(|error| {
             Fatal(format!(
                 "failed to listen on 127.0.0.1:{port}: {error}; choose another --listen-port"
             ))
@@ -49,14 +48,6 @@ pub(crate) async fn run(flags: DashboardFlags, mut shutdown: ShutdownSignal) -> 
         _ = shutdown.wait_for(|shutdown| *shutdown) => {}
     }
     Ok(())
-}
-
-/// The flags with which kubectl and knarr select the same cluster.
-fn selection(flags: &ClusterFlags) -> String {
-    let file = flags.kubeconfig.as_ref().and_then(|path| std::path::absolute(path).ok());
-    let file = file.map(|path| format!(" --kubeconfig {}", quoted(&path.to_string_lossy())));
-    let context = flags.context.as_ref().map(|name| format!(" --context {}", quoted(name)));
-    file.into_iter().chain(context).collect()
 }
 
 fn open_browser(link: String) {

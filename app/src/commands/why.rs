@@ -9,7 +9,9 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Args, ValueEnum};
 use knarr_client::Client;
 use knarr_diagnosis::Cluster;
-use knarr_diagnosis_core::{Code, Finding, Limits, Selection, Target, connection, denied, why};
+use knarr_diagnosis_core::{
+    Code, Finding, Limits, Selection, Target, connection, denied, quoted, why,
+};
 use knarr_json_core::Value;
 use knarr_process::fatal::Fatal;
 use knarr_process::kubeconfig;
@@ -113,6 +115,14 @@ impl Report {
 }
 
 impl ClusterFlags {
+    /// The flags with which kubectl and knarr select the same cluster.
+    pub(crate) fn selection(&self) -> String {
+        let file = self.kubeconfig.as_ref().and_then(|path| std::path::absolute(path).ok());
+        let file = file.map(|path| format!(" --kubeconfig {}", quoted(&path.to_string_lossy())));
+        let context = self.context.as_ref().map(|name| format!(" --context {}", quoted(name)));
+        file.into_iter().chain(context).collect()
+    }
+
     /// The cluster, and the namespace if the flags or the context name one.
     pub(crate) fn connect(&self) -> Result<(Cluster, Option<String>), Fatal> {
         let context = self.context.as_deref().unwrap_or_default();

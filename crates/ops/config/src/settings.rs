@@ -32,8 +32,9 @@ pub const FILE: &str = "/etc/knarr/config.yaml";
 const NO_VALUE: &str = "\0";
 /// The subcommand that has its own variables and file.
 const SELF_CONFIGURED: &str = "etcd";
-/// Flags that no key or variable sets: each overrides a safeguard of one `knarr upgrade`.
-const COMMAND_LINE_ONLY: [&str; 3] = ["sha256", "no-backup", "allow-downgrade"];
+/// Flags that no key or variable sets: each overrides a safeguard of one upgrade or undo.
+const COMMAND_LINE_ONLY: [&str; 5] =
+    ["sha256", "no-backup", "allow-downgrade", "prune", "overwrite"];
 /// Commands that fail if the configuration exists but is unreadable: it may hold security settings.
 const SERVING: [&str; 4] = ["up", "server", "kube-apiserver", "agent"];
 /// The other commands that run until they are stopped.
@@ -41,11 +42,12 @@ const COMPONENTS: [&str; 5] =
     ["kube-controller-manager", "kube-scheduler", "kube-proxy", "dns", "gateway"];
 /// Commands that are needed to deal with a broken configuration. They only warn of its errors,
 /// unless those could send them to the wrong cluster.
-const TOLERANT: [&str; 9] = [
+const TOLERANT: [&str; 10] = [
     "down",
     "status",
     "why",
     "trace",
+    "history",
     "dashboard",
     "support-bundle",
     "version",

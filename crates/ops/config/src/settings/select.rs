@@ -46,7 +46,7 @@ fn need(line: &Line<'_>) -> Option<Need> {
         ("status" | "support-bundle", _) | ("check", "security" | "upgrade") | (_, "sites") => {
             Need::Reports
         }
-        ("why" | "trace" | "dashboard", _) => Need::Connects,
+        ("why" | "trace" | "history" | "undo" | "dashboard", _) => Need::Connects,
         ("check", "network")
         | ("certificate" | "encryption" | "images" | "kubeconfig" | "manifests", _)
         | ("sites" | "store" | "token" | "volumes", _) => Need::Follows,
@@ -245,7 +245,8 @@ fn add_for_command(
     }
 
     let command = line.command.get_name();
-    let connects = matches!(command, "network" | "why" | "trace" | "dashboard");
+    let connects =
+        matches!(command, "network" | "why" | "trace" | "history" | "undo" | "dashboard");
     let is_configured = cluster.name.is_none() && line.value("kubeconfig").is_some();
     if connects && selected.allocations.is_some() && !is_configured {
         selected.set("kubeconfig", knarr_os::paths::kubeconfig(&selected.data_dir));

@@ -1,0 +1,100 @@
+//! Restores an object's owner references and field managers.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::json::{items, text};
+use knarr_api_core::{ClientError, Reason};
+use knarr_history_core::{is_terminating, uid};
+use knarr_json_core::{Value, json};
+
+use crate::api::{Api, get};
+use crate::merge::assign;
+use crate::plan::Step;
+
+/// The field manager of an undo's writes.
+pub(crate) const MANAGER: &str = "knarr-undo";
+pub(crate) const OWNERS: &str = "/metadata/ownerReferences";
+const MANAGED_FIELDS: &str = "/metadata/managedFields";
+
+/// The former owners of an object, as they are now.
+#[derive(Default)]
+pub(crate) struct Owners {
+    /// The references to those that exist, with their current UIDs.
+    present: Vec<Value>,
+    /// The others, as `Kind/name`.
+    pub(crate) missing: Vec<String>,
+}
+
+impl Owners {
+    pub(crate) async fn read(api: &mut impl Api, step: &Step) -> Result<Self, ClientError> {
+        let mut owners = Self::default();
+
+        for reference in items(&step.then, OWNERS) {
+            let former_uid = text(reference, "/uid");
+            let live = match step.owners.get(former_uid) {
+                Some(owner) => get(api, owner.path()).await,
+                None => Ok(Value::Null),
+            };
+
+            match live {
+                Ok(live) if !live.is_null() && !is_terminating(&live) => {
+                    let mut reference = reference.clone();
+                    reference["uid"] = uid(&live).into();
+                    owners.present.push(reference);
+                }
+                Err(error) if !error.is(Reason::Forbidden) => return Err(error),
+                _ => owners
+                    .missing
+                    .push([text(reference, "/kind"), text(reference, "/name")].join("/")),
+            }
+        }
+        Ok(owners)
+    }
+
+    /// Replaces an object's references to the owners of `then` with those that exist.
+    pub(crate) fn link(&self, object: &mut Value, then: &Value) {
+        let is_stale =
+            |reference: &Value| items(then, OWNERS).any(|it| it["uid"] == reference["uid"]);
+
+        // An owner that came back after it was read may have adopted the object: that stays.
+        let mut references = self.present.clone();
+        for reference in items(object, OWNERS) {
+            let is_replaced = self.present.iter().any(|it| it["uid"] == reference["uid"]);
+            if !is_replaced && !is_stale(reference) {
+                references.push(reference.clone());
+            }
+        }
+
+        let references = if references.is_empty() { Value::Null } else { references.into() };
+        assign(object, OWNERS, references);
+    }
+}
+
+/// Whether an undo's write still owns fields of an object.
+pub(crate) fn is_managed_by_undo(object: &Value) -> bool {
+    items(object, MANAGED_FIELDS).any(|entry| entry["manager"] == MANAGER)
+}
+
+/// Gives the fields back to their former managers. Otherwise the next server-side apply, such as
+/// `helm upgrade`, would conflict with the undo. It needs a write of its own, because a write takes
+/// every field that it changes.
+pub(crate) fn restore_managers(object: &mut Value, then: &Value) {
+    let is_foreign = |entry: &&Value| entry["manager"] != MANAGER;
+    let former = items(then, MANAGED_FIELDS).filter(is_foreign);
+    let mut entries =
+        Vec::from_iter(former.filter(|entry| entry["subresource"] != "status").cloned());
+
+    for entry in items(object, MANAGED_FIELDS).filter(is_foreign) {
+        let identity = ["manager", "operation", "subresource"];
+        if !entries.iter().any(|known| identity.iter().all(|key| known[*key] == entry[*key])) {
+            entries.push(entry.clone());
+        }
+    }
+
+    // An empty list would leave the managers as they are.
+    if entries.is_empty() {
+        entries.push(json!({}));
+    }
+    assign(object, MANAGED_FIELDS, entries.into());
+}
