@@ -1,4 +1,4 @@
 //! HelmChart objects, with Helm itself and a chart repository on this machine.
 
 /// Needs `scripts/fetch-upstream`.
-mod long;
+pub mod long;

@@ -100,6 +100,7 @@ mod streams;
 mod tokens;
 mod two_cities;
 mod umask;
+mod undo;
 mod upgrade;
 mod upgrade_command;
 mod upkeep;

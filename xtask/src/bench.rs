@@ -11,6 +11,7 @@ mod containers;
 mod etcd;
 mod failover;
 mod group;
+mod history;
 mod idle_writes;
 mod ingress;
 mod kubectl;
@@ -58,6 +59,8 @@ const BENCHMARKS: &[Benchmark] = &[
     ("network", "throughput between Pods: one node, a Service, two nodes", network::network),
     ("api", "what requests cost the API server, beside upstream's", requests::requests),
     ("kubectl", "get and apply, beside upstream's kubectl", kubectl::kubectl),
+    ("history", "a timeline and an undo's preview behind 100,000 changes", history::history),
+    ("authors", "the CPU of a write with its user recorded, and without", history::authors),
     ("etcd", "etcd's workloads by its API, beside etcd on the same disk", etcd::etcd),
     ("etcd-group", "writes of three members, beside three of etcd's, 1 ms apart", group::group),
     ("failover", "the pause of writes when the leader is killed, beside etcd", failover::failover),

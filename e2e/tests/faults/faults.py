@@ -7,13 +7,14 @@ that is still recovering. It is then repeated until it succeeds.
 import functools
 import shutil
 import signal
+import threading
 import time
 from collections.abc import Callable, Iterator
 
 import workloads
 from cluster import DATA_DIR, Cluster
 from machine import FREEZE, SHUTDOWN, SUBNET, THAW, Machine
-from support import attempt, retry, wait_until
+from support import attempt, retry, shell, wait_until
 from traffic import FORCE_DELETED, Traffic, get
 
 Fault = Callable[[Cluster, Traffic, Machine], Iterator[None]]
@@ -167,6 +168,32 @@ def restore(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[No
     retry(lambda: cluster.kubectl("delete --ignore-not-found sts/keeper pvc/data-keeper-0"))
 
 
+def undo(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    """Deletes a namespace with a volume, and undoes that during the other fault, and after it."""
+    till = workloads.stateful_set("till", 1)
+    till["metadata"]["namespace"] = "shop"
+    till["spec"]["template"]["spec"]["nodeSelector"] = {"kubernetes.io/hostname": machine.name}
+    cluster.kubectl("create namespace shop")
+    cluster.apply(till)
+    retry(lambda: cluster.kubectl("-n shop exec till-0 -- sh -c 'echo kept >/data/kept && sync'"))
+    volume = cluster.kubectl("-n shop get pvc data-till-0 -o jsonpath={.spec.volumeName}")
+
+    cluster.kubectl("delete namespace shop --wait=false")
+    command = f"knarr undo namespace/shop --yes --timeout 20 --kubeconfig {cluster.work}/kubeconfig"
+    first = threading.Thread(target=lambda: attempt(lambda: shell(command)))
+    first.start()
+    yield
+
+    retry(lambda: shell(command), 180)
+    first.join()
+    kept = retry(lambda: cluster.kubectl("-n shop exec till-0 -- cat /data/kept"), 180)
+    assert kept == "kept"
+
+    not_kept = "local-path.knarr.io/keep-deleted=false"
+    retry(lambda: cluster.kubectl(f"annotate --overwrite pv {volume} {not_kept}"))
+    retry(lambda: cluster.kubectl("delete namespace shop --ignore-not-found"))
+
+
 def rotate_ca(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
     """Begins a rotation of the CA, and completes it after the other fault."""
     first, *others = cluster.servers
@@ -206,7 +233,7 @@ def other_server(cluster: Cluster, machine: Machine) -> Machine:
 
 
 # These need a healthy cluster to begin, so a round has at most one, and injects it first.
-OPERATIONS: list[Fault] = [backup, rejoin, restore, rotate_ca]
+OPERATIONS: list[Fault] = [backup, rejoin, restore, rotate_ca, undo]
 DISTURBANCES: list[Fault] = [
     broken_disk,
     churn,

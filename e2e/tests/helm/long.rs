@@ -13,7 +13,7 @@ fn helm_binary() -> PathBuf {
     cached("").with_file_name("upstream").join("bin/helm")
 }
 
-fn helm(machine: &Machine, args: &str) -> String {
+pub fn helm(machine: &Machine, args: &str) -> String {
     let mut helm = Command::new(helm_binary());
     helm.env("KUBECONFIG", machine.kubeconfig()).env("HOME", machine.path("home"));
     Outcome::of(helm.args(args.split(' ')).current_dir(machine.path(""))).success()

@@ -34,10 +34,20 @@ impl Process {
 
     /// Starts an API server on its own store, and waits until it is ready.
     pub(super) fn api_server(site: &Site, data: &Path, port: u16) -> Outcome<Self> {
+        Self::api_server_with(site, data, port, &[])
+    }
+
+    /// The same with more flags.
+    pub(super) fn api_server_with(
+        site: &Site,
+        data: &Path,
+        port: u16,
+        flags: &[&str],
+    ) -> Outcome<Self> {
         let data = format!("--data-dir={}", data.display());
         let port = port.to_string();
         let args = [&*data, "--bind-address", "127.0.0.1", "--secure-port", &port];
-        let mut server = Self::start(site, "kube-apiserver", &args)?;
+        let mut server = Self::start(site, "kube-apiserver", &[&args[..], flags].concat())?;
 
         let mut lines = BufReader::new(server.0.stdout.take().expect("stdout is piped"));
         let mut line = String::new();
