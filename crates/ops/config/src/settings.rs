@@ -32,9 +32,9 @@ pub const FILE: &str = "/etc/knarr/config.yaml";
 const NO_VALUE: &str = "\0";
 /// The subcommand that has its own variables and file.
 const SELF_CONFIGURED: &str = "etcd";
-/// Flags that no key or variable sets: each overrides a safeguard of one upgrade or undo.
-const COMMAND_LINE_ONLY: [&str; 5] =
-    ["sha256", "no-backup", "allow-downgrade", "prune", "overwrite"];
+/// Flags that no key or variable sets: each overrides a safeguard of one command.
+const COMMAND_LINE_ONLY: [&str; 6] =
+    ["sha256", "no-backup", "allow-downgrade", "prune", "overwrite", "all"];
 /// Commands that fail if the configuration exists but is unreadable: it may hold security settings.
 const SERVING: [&str; 4] = ["up", "server", "kube-apiserver", "agent"];
 /// The other commands that run until they are stopped.
