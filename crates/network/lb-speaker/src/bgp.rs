@@ -215,7 +215,7 @@ impl Router {
         if let Some(password) = password {
             sign_segments(&socket, to, password)?;
         }
-        let mut stream = tokio::select! {
+        let stream = tokio::select! {
             connected = timeout(PATIENCE, socket.connect(to)) => connected??,
             Ok(_) = directives.wait_for(Directive::is_last) => return Ok(()),
         };
