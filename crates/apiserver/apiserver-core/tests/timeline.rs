@@ -132,6 +132,43 @@ fn get_permission_reveals_only_the_named_object() {
     assert!([401, 403].contains(&cluster.respond(&get("-", "/history/timeline")).code));
 }
 
+/// Sends a request, and returns its audit events.
+fn audit_events(cluster: &mut Cluster, sent: &ScriptRequest) -> Vec<Value> {
+    let output = cluster.send(sent);
+    let events = output.lines().filter_map(|line| line.strip_prefix("audit: "));
+    events.map(|event| serde_json::from_str(event).unwrap()).collect()
+}
+
+#[test]
+fn audit_policy_for_secrets_sees_reads_through_the_history() {
+    let mut cluster = Cluster::new();
+    create_shop(&mut cluster);
+    let since = cluster.keyspace().revision().0;
+    edit_shop(&mut cluster);
+
+    let policy = json!({"apiVersion": "audit.k8s.io/v1", "kind": "Policy",
+        "omitStages": ["RequestReceived"],
+        "rules": [{"level": "Metadata", "resources": [{"resources": ["secrets"]}]}]});
+    cluster.audit = Some(knarr_audit_core::Policy::read(&policy).unwrap().into());
+
+    let named = format!("/history/diff?resource=secrets&namespace=shop&name=db&since={since}");
+    let contents = format!("/history/diff?resource=namespaces&name=shop&since={since}");
+    for (target, verb) in [(&named, "get"), (&contents, "list")] {
+        let events = audit_events(&mut cluster, &get(ADMIN, target));
+        assert_eq!(events.len(), 1, "{target}");
+        assert_eq!(events[0]["verb"], verb);
+        assert_eq!(events[0]["objectRef"]["namespace"], "shop");
+        assert_eq!(events[0]["responseStatus"]["code"], 200);
+    }
+
+    let mut as_jane = get(ADMIN, &named);
+    as_jane.impersonate = vec![("impersonate-user".into(), "jane".into())];
+    let events = audit_events(&mut cluster, &as_jane);
+    assert_eq!(events[0]["user"]["username"], "admin");
+    assert_eq!(events[0]["impersonatedUser"]["username"], "jane");
+    assert_eq!(events[0]["responseStatus"]["code"], 403);
+}
+
 #[test]
 fn invalid_parameters_are_refused() {
     let mut cluster = Cluster::new();

@@ -81,20 +81,44 @@ impl Trail {
         let event = &mut record.event;
         event.user = request.user.clone();
         event.verb = request.verb.to_owned();
-        event.object_ref = request.path.is_none().then(|| ObjectReference {
-            resource: request.resource.to_owned(),
-            namespace: request.namespace.to_owned(),
-            name: request.name.to_owned(),
-            api_group: request.group.to_owned(),
-            api_version: request.version.to_owned(),
-            subresource: request.subresource.to_owned(),
-            ..ObjectReference::default()
-        });
+        event.object_ref = object_reference(request);
 
         let received = event.request_received_timestamp;
         if record.authenticated {
             record.stage(Stage::RequestReceived, received);
         }
+    }
+
+    /// Logs a read that is part of this request as a request of its own, with the same audit ID and
+    /// without bodies. So the rules for its resource apply, whatever the level of this request.
+    /// `read.user` is the user after impersonation.
+    pub fn nested_read(&self, read: &RequestAttributes<'_>, code: u16, at: Timestamp) {
+        let Some(record) = &self.0 else { return };
+        let mut record = record.lock();
+
+        let user = &record.event.user;
+        let verdict = record.policy.evaluate(&RequestAttributes { user, ..*read });
+        if verdict.level == Level::None {
+            return;
+        }
+
+        let received = Event {
+            level: Level::Metadata,
+            stage: Stage::RequestReceived,
+            stage_timestamp: at,
+            verb: read.verb.to_owned(),
+            impersonated_user: (read.user != user).then(|| read.user.clone()),
+            object_ref: object_reference(read),
+            ..record.event.clone()
+        };
+        let complete = Event {
+            stage: Stage::ResponseComplete,
+            response_status: Some(ResponseStatus { code, ..ResponseStatus::default() }),
+            ..received.clone()
+        };
+
+        let events = [received, complete].into_iter();
+        record.due.extend(events.filter(|event| !verdict.omit_stages.contains(&event.stage)));
     }
 
     /// Updates the record if the request is logged at `level` or higher.
@@ -219,6 +243,18 @@ impl Record {
         }
         object
     }
+}
+
+fn object_reference(request: &RequestAttributes<'_>) -> Option<ObjectReference> {
+    request.path.is_none().then(|| ObjectReference {
+        resource: request.resource.to_owned(),
+        namespace: request.namespace.to_owned(),
+        name: request.name.to_owned(),
+        api_group: request.group.to_owned(),
+        api_version: request.version.to_owned(),
+        subresource: request.subresource.to_owned(),
+        ..ObjectReference::default()
+    })
 }
 
 /// Removes `managedFields` from an object, or from the items of a list or table.

@@ -2,14 +2,14 @@
 //!
 //! The object that the request names needs `get`. Any other needs `list`, because its name is
 //! revealed too. As under `/at/`, a role in a namespace reaches back only to the creation of that
-//! Namespace.
+//! Namespace. Each is audited as that `get` or `list`.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::sync::Arc;
 
 use knarr_api_core::json::text;
-use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
+use knarr_api_core::{GroupResource, Kind, ObjectKey, RequestAttributes, Status};
 use knarr_apiserver_context_core::changes::{KeyParts, NAMESPACES};
 use knarr_apiserver_context_core::rbac::Attributes;
 use knarr_apiserver_context_core::{Context, Exchange, User, authz, convert, lookup, object};
@@ -68,15 +68,43 @@ impl<'a> Reader<'a> {
         // Authorization treats a Namespace as inside itself.
         let namespace = if parts.prefix == NAMESPACES { name } else { parts.namespace };
         let verb = if is_named { "get" } else { "list" };
-        let wanted = Attributes::on(verb, (resource, ""), &ObjectKey::new(namespace, name));
+        let wanted = Attributes {
+            version: self.kinds.get(parts.prefix).map(|it| it.version.clone()).unwrap_or_default(),
+            ..Attributes::on(verb, (resource, ""), &ObjectKey::new(namespace, name))
+        };
 
-        loop {
+        let decision = loop {
             let decision = authorize(&self.exchange.context(), self.user, &wanted);
             if !self.exchange.resolve_verdicts().await {
-                self.decisions.insert(subject, decision.clone());
-                return decision;
+                break decision;
             }
+        };
+
+        match &decision {
+            Ok(_) => self.audit(&wanted, 200),
+            Err(refusal) if is_named => self.audit(&wanted, refusal.code),
+            // The user did not ask for this collection.
+            Err(_) => {}
         }
+        self.decisions.insert(subject, decision.clone());
+        decision
+    }
+
+    fn audit(&self, wanted: &Attributes, code: u16) {
+        let read = RequestAttributes {
+            user: self.user,
+            verb: &wanted.verb,
+            path: None,
+            group: &wanted.group,
+            version: &wanted.version,
+            resource: &wanted.resource,
+            subresource: "",
+            namespace: &wanted.namespace,
+            name: &wanted.name,
+        };
+
+        let ctx = self.exchange.context();
+        ctx.audit.nested_read(&read, code, ctx.now);
     }
 
     /// A version as a tree; null if there is none, and `None` if it cannot be decrypted or parsed.
