@@ -12,6 +12,7 @@ use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::request::RequestInfo;
 use knarr_apiserver_context_core::{Context, Exchange};
 use knarr_flowcontrol_core::Flow;
+use knarr_history_core::{DIFF_PATH, TIMELINE_PATH};
 use knarr_json_core::{Value, json};
 use knarr_mvcc_core::KeyRange;
 
@@ -52,6 +53,11 @@ pub(crate) async fn acquire_seats(
 }
 
 fn cost(ctx: &Context, info: &RequestInfo) -> Cost {
+    // These may scan the whole history, so they cost as much as the largest list.
+    if info.path == TIMELINE_PATH || info.path == DIFF_PATH {
+        return Cost::Seats((MAX_LOADED / BYTES_PER_SEAT) as u32);
+    }
+
     let Some(kind) = &info.kind else { return Cost::Seats(1) };
     let starts_with_state = matches!(info.query.get("resourceVersion"), "" | "0");
 

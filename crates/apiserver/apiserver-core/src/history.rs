@@ -21,6 +21,11 @@ use knarr_history_core::TIMELINE_PATH;
 use self::reader::Reader;
 use crate::response::Response;
 
+/// The bytes of a query. Each audit event of a request repeats it.
+const MAX_QUERY: usize = 4096;
+/// The number of objects that are decoded before other requests get a turn.
+const YIELD_EVERY: usize = 64;
+
 pub(crate) async fn serve(
     exchange: &Exchange,
     request: &Request,
@@ -32,6 +37,9 @@ pub(crate) async fn serve(
     }
     if !request.at.is_empty() {
         return Err(Status::bad_request("the history API takes since and until, not /at/"));
+    }
+    if request.query.len() > MAX_QUERY {
+        return Err(Status::bad_request(format!("the query is longer than {MAX_QUERY} bytes")));
     }
 
     let keys = key_filter(&exchange.context(), &info.query)?;

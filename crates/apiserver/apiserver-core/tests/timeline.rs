@@ -172,7 +172,9 @@ fn audit_policy_for_secrets_sees_reads_through_the_history() {
 #[test]
 fn invalid_parameters_are_refused() {
     let mut cluster = Cluster::new();
+    let too_long = format!("timeline?namespace={}", "a".repeat(5000));
     for target in [
+        too_long.as_str(),
         "timeline?show=some",
         "timeline?limit=-1",
         "timeline?since=soon",

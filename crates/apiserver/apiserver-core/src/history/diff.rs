@@ -15,12 +15,10 @@ use knarr_history_core::{Diff, ObjectRef, ObjectVersions, is_generated};
 use knarr_json_core::Value;
 use knarr_mvcc_core::{Event, KeyValue, Revision};
 
-use super::parse_moment;
 use super::reader::Reader;
+use super::{YIELD_EVERY, parse_moment};
 
 const DEFINITIONS: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/";
-/// The number of objects that are decoded before other requests get a turn.
-const YIELD_EVERY: usize = 256;
 
 /// The stored form of [`ObjectVersions`].
 #[derive(Default)]

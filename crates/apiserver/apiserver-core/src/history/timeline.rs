@@ -18,8 +18,8 @@ use knarr_history_core::{
 use knarr_json_core::Value;
 use knarr_mvcc_core::{AuthoredEvent, Revision};
 
-use super::parse_moment;
 use super::reader::Reader;
+use super::{YIELD_EVERY, parse_moment};
 
 const DEFAULT_LIMIT: usize = 50;
 const MAX_LIMIT: usize = 10_000;
@@ -60,6 +60,10 @@ pub(super) async fn read(
         timeline.warnings.extend(batch.warning.map(String::from));
 
         for (index, change) in batch.changes.iter().enumerate() {
+            if (index + 1).is_multiple_of(YIELD_EVERY) {
+                reader.exchange.yield_now().await;
+            }
+
             let revision = change.event.revision;
             if reader.readable_from(&change.event.key).await.is_ok_and(|first| revision >= first) {
                 add_entry(&mut timeline, reader, change, show);
