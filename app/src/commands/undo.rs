@@ -36,7 +36,7 @@ pub(crate) struct UndoFlags {
     /// Also delete the objects that were created since.
     #[arg(long)]
     prune: bool,
-    /// Write over newer objects that have the names of deleted ones.
+    /// Write over newer objects with the names of deleted ones, and later edits of the same fields.
     #[arg(long)]
     overwrite: bool,
     /// Time to wait for terminating objects, webhooks and volumes.

@@ -24,12 +24,23 @@ pub async fn execute(api: &mut impl Api, plan: &Plan) -> BTreeSet<String> {
         return problems;
     }
 
-    let tasks = plan.steps.iter().map(|step| Task::new(plan, step)).collect();
+    let tasks = plan.steps.iter().map(|step| Task::new(plan, step));
+    let (deletions, tasks): (Vec<_>, Vec<_>) =
+        tasks.partition(|task| task.step.stage == Stage::Deletion);
+    let task_count = tasks.len();
     let done = run_rounds(api, tasks, &mut problems).await;
 
     // Dependents were created first, and their owners exist now.
     let (unlinked, mut done): (Vec<_>, Vec<_>) = done.into_iter().partition(Task::lacks_owners);
     done.extend(run_rounds(api, unlinked, &mut problems).await);
+
+    // An object that was not taken back may still need the newer ones.
+    if done.len() == task_count {
+        run_rounds(api, deletions, &mut problems).await;
+    } else {
+        let why = "not deleted, because other steps failed";
+        problems.extend(deletions.iter().map(|task| about(&task.step.object, why)));
+    }
 
     problems.extend(done.iter().flat_map(Task::losses));
     problems

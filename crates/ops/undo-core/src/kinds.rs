@@ -32,6 +32,13 @@ const BOOKKEEPING: [&str; 8] = [
     "volume.beta.kubernetes.io/",
     "volume.kubernetes.io/",
 ];
+/// The annotations that change with edits of any field.
+const EDIT_RECORDS: [&str; 4] = [
+    "deployment.kubernetes.io/revision",
+    "deprecated.daemonset.template.generation",
+    "kubectl.kubernetes.io/last-applied-configuration",
+    "kubernetes.io/change-cause",
+];
 
 /// The order of writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,7 +80,7 @@ impl Stage {
     pub(crate) fn blocks(self, other: Self) -> bool {
         match self {
             Self::Container => other != Self::Container,
-            Self::Prerequisite => matches!(other, Self::Workload | Self::Deletion),
+            Self::Prerequisite => other == Self::Workload,
             _ => false,
         }
     }
@@ -190,6 +197,15 @@ pub(crate) fn for_update(object: &ObjectRef, then: &Value, now: &Value) -> Value
         assign(&mut desired, pointer, now.pointer(pointer).cloned().unwrap_or_default());
     }
     desired
+}
+
+/// An object's configuration with blank [`EDIT_RECORDS`], for comparisons.
+pub(crate) fn without_edit_records(object: &Value) -> Value {
+    let mut object = configuration(object);
+    for key in EDIT_RECORDS {
+        object["metadata"]["annotations"][key] = "".into();
+    }
+    object
 }
 
 fn annotations_of(object: &Value) -> Map {

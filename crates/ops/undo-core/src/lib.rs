@@ -18,6 +18,7 @@ mod execute;
 mod kinds;
 mod marker;
 mod merge;
+mod namespace;
 mod ownership;
 mod plan;
 mod prepare;

@@ -6,7 +6,7 @@ use alloc::string::String;
 use knarr_json_core::Value;
 
 /// `UID@REVISION`. It is the same on all objects of an undo, because a Deployment's annotations are
-/// copied to its ReplicaSet. It grants nothing.
+/// copied to its ReplicaSet. On a Namespace it is not trusted: see [`crate::namespace`].
 const RESTORED_FROM: &str = "undo.knarr.io/restored-from";
 
 /// Identifies an undo.

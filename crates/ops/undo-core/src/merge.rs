@@ -1,5 +1,7 @@
 //! Edits of JSON trees, in which null stands for an absent field.
 
+use alloc::collections::BTreeSet;
+
 use knarr_json_core::{Map, Value};
 
 /// Applies the difference between `from` and `to` to `live`, and keeps its other fields. A list
@@ -23,7 +25,8 @@ fn merge_fields(live: &Map, from: &Value, to: &Value) -> Value {
     let mut merged = live.clone();
     let keys = [from, to].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
 
-    for key in keys.filter(|key| from[*key] != to[*key]) {
+    // A key of both sides must be merged once, or each level of nesting doubles the work.
+    for key in BTreeSet::from_iter(keys.filter(|key| from[*key] != to[*key])) {
         let value = merge(live.get(key).unwrap_or_default(), &from[key], &to[key]);
         if value.is_null() {
             merged.remove(key);
@@ -74,6 +77,14 @@ mod tests {
             "removed": {}});
         assert_eq!(merge(&live, &after, &before), expected);
         assert_eq!(merge(&expected, &after, &before), expected);
+        assert_eq!(merge(&after, &after, &before), before);
+    }
+
+    #[test]
+    fn edit_deep_in_a_schema_is_merged() {
+        let nested = |leaf: Value| (0..64).fold(leaf, |inner, _| json!({"properties": inner}));
+        let before = nested(json!(1));
+        let after = nested(json!(2));
         assert_eq!(merge(&after, &after, &before), before);
     }
 }

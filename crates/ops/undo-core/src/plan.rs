@@ -15,7 +15,7 @@ use knarr_history_core::{
 };
 use knarr_json_core::Value;
 
-use crate::kinds::{self, CLAIMS, Stage};
+use crate::kinds::{self, CLAIMS, DEFINITIONS, Stage};
 use crate::marker::Marker;
 use crate::merge::merge;
 use crate::ownership::{OWNERS, is_managed_by_undo};
@@ -31,7 +31,8 @@ const REPLACED: &str = "a newer object has its name; add --overwrite to write ov
 pub struct Options {
     /// Deletes the objects that were created since.
     pub prune: bool,
-    /// Writes over an object that has taken the name of a deleted one.
+    /// Writes over an object that has taken the name of a deleted one, and over later changes of
+    /// an edit's fields.
     pub overwrite: bool,
 }
 
@@ -115,6 +116,17 @@ fn is_alive(version: &Value) -> bool {
 /// Whether the object of the past revision has been deleted since.
 fn is_deleted(versions: &ObjectVersions) -> bool {
     !is_alive(&versions.now) || uid(&versions.now) != uid(&versions.then)
+}
+
+/// Whether taking back the edit from `then` to `next` would discard a later change.
+fn is_superseded(versions: &ObjectVersions) -> bool {
+    let then = kinds::without_edit_records(&versions.then);
+    let next = kinds::without_edit_records(&versions.next);
+    let now = kinds::without_edit_records(&versions.now);
+
+    let is_in_effect = merge(&now, &then, &next) == now;
+    let is_taken_back = merge(&now, &next, &then) == now;
+    !is_in_effect && !is_taken_back
 }
 
 impl Plan {
@@ -213,6 +225,9 @@ impl Planner<'_> {
                     {
                         plan.notes.insert(about(object, "it gets a new token"));
                     }
+                    if matches!(action, Action::Delete { .. }) && object.resource() == DEFINITIONS {
+                        plan.notes.insert(about(object, "all objects of its kind are deleted too"));
+                    }
                     plan.steps.push(self.step(versions, action));
                 }
             }
@@ -249,6 +264,9 @@ impl Planner<'_> {
             Mode::Edit if !plan.is_restored(then, now) && !plan.options.overwrite => {
                 Decision::Fail(REPLACED)
             }
+            Mode::Edit if is_superseded(self.target) && !plan.options.overwrite => Decision::Fail(
+                "the same fields were changed again since; add --overwrite to discard that too",
+            ),
             Mode::Edit => {
                 let to = merge(&configuration(now), &configuration(next), &configuration(then));
                 update(self.target, to)

@@ -5,13 +5,19 @@ use alloc::string::{String, ToString};
 
 use knarr_api_core::{ClientError, Method};
 use knarr_diagnosis_core::timeline::sentence;
-use knarr_history_core::{Diff, NOT_SERVED, Scope, Show, Timeline, TimelineQuery, Verb, uid};
+use knarr_history_core::{
+    Diff, NOT_SERVED, ObjectVersions, Scope, Show, Timeline, TimelineQuery, Verb, uid,
+};
 use knarr_pod_api_core::kept_volumes::VolumeData;
 
 use crate::api::{Api, call};
 use crate::marker::Marker;
+use crate::ownership::is_managed_by_undo;
 use crate::plan::{Mode, Options, Plan, about};
 use crate::volume;
+
+const UNFINISHED: &str = "its last edit is an unfinished undo; resume that with the command that \
+    it printed, or choose an edit from `knarr history`";
 
 /// What to take back.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,6 +107,13 @@ async fn read_diff(api: &mut impl Api, scope: &Scope, since: &str) -> Result<Dif
     Ok(call(api, Method::Get, Diff::path(scope, since)).await?)
 }
 
+/// Whether an undo wrote `next`, and has yet to restore the field managers.
+fn is_unfinished_update(target: &ObjectVersions) -> bool {
+    !is_managed_by_undo(&target.then)
+        && is_managed_by_undo(&target.next)
+        && is_managed_by_undo(&target.now)
+}
+
 /// Plans to take back the first entry of a timeline.
 async fn plan_entry(
     api: &mut impl Api,
@@ -114,9 +127,19 @@ async fn plan_entry(
     };
     let diff = read_diff(api, &query.scope, &entry.revision.saturating_sub(1).to_string()).await?;
 
-    // After an interrupted undo, the last edit is that undo's own creation.
+    // Taking back the write of an interrupted undo would make the mistake again.
+    let is_last_edit = query.show == Show::Undoable;
+    if is_last_edit
+        && entry.verb == Verb::Changed
+        && diff.target.as_ref().is_some_and(is_unfinished_update)
+    {
+        return Err(UndoError::Target(about(&entry.object, UNFINISHED)));
+    }
+
+    // After an interrupted undo, the last edit is that undo's own creation. Repeating the command
+    // must not delete the object again, even with `--prune`.
     if entry.verb == Verb::Created
-        && !options.prune
+        && (is_last_edit || !options.prune)
         && let Some(marker) = diff.target.as_ref().and_then(|target| Marker::of(&target.now))
     {
         let earlier = read_diff(api, &query.scope, &marker.revision.to_string()).await?;

@@ -15,11 +15,12 @@ use crate::merge::{assign, merge, unset};
 use crate::ownership::{MANAGER, OWNERS, Owners, is_managed_by_undo, restore_managers};
 use crate::plan::{Action, Plan, Step, about};
 use crate::service::{self, REQUESTED_ADDRESS};
-use crate::volume;
+use crate::{namespace, volume};
 
 pub(crate) const TERMINATING: &str =
     "it is still terminating, and can only be recreated afterwards; `knarr why` shows the cause";
 const CHANGED: &str = "it was changed after the preview";
+const IGNORED: &str = "the update had no effect: the API server or admission kept the fields";
 /// The number of pauses for which a load balancer's former address is requested.
 const ADDRESS_WAITS: u32 = 20;
 
@@ -90,6 +91,10 @@ impl<'a> Task<'a> {
         let step = self.step;
         if is_terminating(&live) {
             return Err(StepError::Transient(TERMINATING.into()));
+        }
+
+        if self.restored_uid.as_deref() != Some(uid(&live)) {
+            namespace::check_origin(api, self.plan, step, &live).await?;
         }
 
         let owners = Owners::read(api, step).await?;
@@ -202,7 +207,12 @@ impl<'a> Task<'a> {
                 owners.link(&mut desired, &self.step.then);
                 self.missing_owners = owners.missing;
             }
-            live = self.replace(api, &desired).await?;
+
+            let written = self.replace(api, &desired).await?;
+            if desired != live && configuration(&written) == configuration(&live) {
+                return Err(StepError::Permanent(IGNORED.into()));
+            }
+            live = written;
         }
 
         self.restored_uid = Some(uid(&live).into());

@@ -179,6 +179,45 @@ fn new_namespace_of_the_same_name_gets_nothing_without_overwrite() {
 }
 
 #[test]
+fn new_namespace_with_a_copied_marker_gets_nothing() {
+    let server = Server::new();
+    let marker = format!("{}@{}", uid(&server.get(SHOP)), server.revision());
+    server.remove_shop(&[]);
+    let stale = server.plan_last(NAMESPACE);
+
+    let copy = json!({"apiVersion": "v1", "kind": "Namespace",
+        "metadata": {"annotations": {"undo.knarr.io/restored-from": marker}}});
+    server.apply(SHOP, copy);
+
+    assert_has(server.run(&stale), "--overwrite");
+    assert_has(server.undo(NAMESPACE), "--overwrite");
+    assert!(server.get(SECRET).is_null());
+}
+
+#[test]
+fn namespace_that_another_user_recreated_needs_overwrite() {
+    let server = Server::new();
+    server.remove_shop(&[]);
+    assert_eq!(server.as_user("jane system:masters").undo(NAMESPACE), "");
+
+    assert_has(server.undo(NAMESPACE), "--overwrite");
+    let overwrite = Options { overwrite: true, prune: false };
+    assert_eq!(server.run(&server.plan(NAMESPACE, &Point::LastEdit, overwrite).unwrap()), "");
+}
+
+#[test]
+fn repeated_undo_with_prune_does_not_delete_the_namespace_again() {
+    let server = shop();
+    server.remove_shop(&CONTENTS);
+
+    for _ in 0..2 {
+        assert_eq!(server.run(&server.plan(NAMESPACE, &Point::LastEdit, PRUNE).unwrap()), "");
+        assert!(!is_terminating(&server.get(SHOP)));
+        assert_restored(&server);
+    }
+}
+
+#[test]
 fn deleted_volume_and_taken_addresses_are_named() {
     let server = shop();
     server.remove_shop(&CONTENTS);

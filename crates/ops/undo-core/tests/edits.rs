@@ -1,9 +1,12 @@
 //! Taking back edits and creations, and going back to a moment.
 
+use std::pin::pin;
+
+use knarr_api_core::{ApiRequest, Method};
 use knarr_json_core::{Value, json};
 use knarr_undo_core::{Options, Point};
 
-use crate::server::{PRUNE, SECRET, SHOP, Server, WEB, assert_has, secret, workload};
+use crate::server::{PRUNE, SECRET, SHOP, Server, WEB, assert_has, secret, step, workload};
 
 const DEPLOYMENT: &str = "deployments.apps/shop/web";
 const AUTOSCALER: &str =
@@ -56,6 +59,66 @@ fn earlier_edit_of_a_namespace_leaves_later_edits_and_its_contents() {
     let labels = json!({"kubernetes.io/metadata.name": "shop", "right": "1"});
     assert_eq!(server.get(SHOP)["metadata"]["labels"], labels);
     assert_eq!(image(&server), "web:2");
+}
+
+#[test]
+fn later_edit_of_the_same_list_is_discarded_only_with_overwrite() {
+    let server = Server::new();
+    let tolerate = |keys: &[&str]| {
+        let list: Value = keys.iter().map(|key| json!({"key": *key})).collect();
+        server.patch(WEB, json!({"spec": {"template": {"spec": {"tolerations": list}}}}));
+    };
+    tolerate(&["wrong"]);
+    let point = Point::Revision(server.revision());
+    tolerate(&["wrong", "right"]);
+
+    assert_has(server.plan(DEPLOYMENT, &point, Options::default()).unwrap_err(), "--overwrite");
+    let overwrite = Options { overwrite: true, prune: false };
+    assert_eq!(server.run(&server.plan(DEPLOYMENT, &point, overwrite).unwrap()), "");
+}
+
+#[test]
+fn repeating_an_interrupted_undo_does_not_redo_the_edit() {
+    let server = Server::new();
+    server.apply(WEB, workload("Deployment", "web:2"));
+    let edit = Point::Revision(server.revision());
+
+    let plan = server.plan_last(DEPLOYMENT);
+    let mut first = pin!(server.execute(&plan));
+    while image(&server) != "web:1" {
+        assert!(step(first.as_mut()).is_none());
+    }
+
+    let refusal = server.plan(DEPLOYMENT, &Point::LastEdit, Options::default()).unwrap_err();
+    assert_has(refusal, "unfinished undo");
+    assert_eq!(server.run(&server.plan(DEPLOYMENT, &edit, Options::default()).unwrap()), "");
+    assert_eq!(image(&server), "web:1");
+}
+
+#[test]
+fn update_that_the_server_ignores_is_not_a_success() {
+    let server = Server::new();
+    let mut namespace = server.get(SHOP);
+    namespace["spec"]["finalizers"] = json!(["kubernetes", "example.com/hold"]);
+    let finalize = ApiRequest::new(Method::Put, format!("{SHOP}/finalize"), Some(namespace));
+    server.request(finalize).unwrap();
+
+    assert_has(server.undo("namespaces//shop"), "had no effect");
+}
+
+#[test]
+fn nothing_is_pruned_if_an_update_fails() {
+    let server = Server::new();
+    let before = server.moment();
+    let newer = format!("{SHOP}/secrets/newer");
+    server.apply(&newer, secret("bmV3"));
+    server.apply(WEB, workload("Deployment", "web:2"));
+
+    let plan = server.plan("namespaces//shop", &before, PRUNE).unwrap();
+    server.apply(WEB, workload("Deployment", "web:3"));
+
+    assert_has(server.run(&plan), "secret/newer -n shop: not deleted");
+    assert!(!server.get(&newer).is_null());
 }
 
 #[test]

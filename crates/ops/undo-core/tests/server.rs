@@ -83,7 +83,7 @@ impl Server {
         Self { user, ..self.clone() }
     }
 
-    fn request(&self, request: ApiRequest) -> Result<Value, ClientError> {
+    pub fn request(&self, request: ApiRequest) -> Result<Value, ClientError> {
         let sent = ScriptRequest {
             user: self.user.into(),
             content_type: request.content_type.into(),
