@@ -58,6 +58,11 @@ fn store_takes_kubectl_names(machine: &Machine, range: &str) {
     assert!(whole.contains("managedFields"), "{whole}");
     let services = store("log services/default/").success();
     assert!(services.contains("/registry/services/specs/default/kubernetes"), "{services}");
+    let system = store("log -n kube-system").success();
+    assert!(system.contains("/registry/namespaces/kube-system"), "{system}");
+    assert!(system.lines().all(|line| line.contains("/kube-system")), "{system}");
+    assert!(store(&format!("diff --at {range} -n default")).success().contains("data.k"));
+    assert!(!store(&format!("diff --at {range} -n kube-system")).success().contains("data.k"));
     let quiet = store("log cm/m -n kube-system");
     assert!(quiet.err.contains("/registry/configmaps/kube-system/m"), "{quiet}");
     assert_eq!(quiet.success(), "");

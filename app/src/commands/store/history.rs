@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use knarr_backup::history::{Encoding, ManagedFields, Users, diff, log, past, show};
+use knarr_backup::history::{Encoding, ManagedFields, Selection, Users, diff, log, past, show};
 use knarr_diagnosis_core::{StoreKey, TargetError, store_keys};
 use knarr_json_core::Value;
 use knarr_process::fatal::Fatal;
@@ -57,7 +57,7 @@ pub(crate) struct HistoryFlags {
     /// Data directory of the control plane.
     #[arg(long, default_value = "/var/lib/knarr", value_name = "DIR")]
     data_dir: PathBuf,
-    /// Namespace of the objects [default: default for KIND/NAME, all for KIND].
+    /// Namespace of the objects [default: default for KIND/NAME, otherwise all].
     #[arg(long, short, value_name = "NAMESPACE")]
     namespace: Option<String>,
     /// Objects as kubectl names them, such as deploy/web or nodes [default: all].
@@ -70,11 +70,6 @@ pub(crate) struct HistoryFlags {
 
 impl HistoryFlags {
     fn resolve(&self) -> Vec<StoreKey> {
-        // Not an error: the namespace may come from the environment or the configuration file.
-        if self.namespace.is_some() && self.keys.is_empty() {
-            eprintln!("--namespace has no effect without a kind, such as pods or deploy/web");
-            eprintln!("`knarr history -n NAMESPACE` lists the edits of a whole namespace");
-        }
         // An unreadable store is reported by the query that follows.
         let definitions = LazyCell::new(|| self.definitions().unwrap_or_default());
         store_keys(&self.keys, self.namespace.as_deref(), || Vec::clone(&definitions))
@@ -107,21 +102,24 @@ pub(crate) fn run(command: HistoryCommand) -> Result<(), Fatal> {
     | HistoryCommand::Diff { place, .. }) = &command;
     let resolved = place.resolve();
     let keys: Vec<String> = resolved.iter().map(|it| it.key.clone()).collect();
+    // Resolved keys already have their namespace.
+    let namespace = place.namespace.as_deref().filter(|name| keys.is_empty() && !name.is_empty());
+    let selection = Selection { keys: &keys, namespace };
     let data = &place.data_dir;
 
     let out = &mut io::BufWriter::new(io::stdout().lock());
     let matched = match &command {
         HistoryCommand::Log { at, show_users, .. } => {
             let users = if *show_users { Users::Show } else { Users::Hide };
-            log(data, &keys, at.as_deref().unwrap_or_default(), users, out)
+            log(data, selection, at.as_deref().unwrap_or_default(), users, out)
         }
         HistoryCommand::Show { at, output, .. } => {
-            show(data, &keys, at.as_deref(), (*output).into(), out)
+            show(data, selection, at.as_deref(), (*output).into(), out)
         }
         HistoryCommand::Diff { at, show_managed_fields, .. } => {
             let fields =
                 if *show_managed_fields { ManagedFields::Show } else { ManagedFields::Hide };
-            diff(data, &keys, at, fields, out)
+            diff(data, selection, at, fields, out)
         }
     };
 

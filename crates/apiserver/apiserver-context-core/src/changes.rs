@@ -38,6 +38,14 @@ impl<'a> KeyParts<'a> {
     }
 }
 
+/// Whether a key is that of a Namespace, or of an object in it.
+pub fn is_of_namespace(key: &[u8], namespace: &str) -> bool {
+    KeyParts::of(key).is_some_and(|parts| match parts.prefix {
+        NAMESPACES => parts.name == namespace,
+        _ => parts.namespace == namespace,
+    })
+}
+
 /// A set of keys: one key, and the keys of some collections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyFilter {
@@ -116,6 +124,19 @@ mod tests {
                 KeyParts::of(key.as_bytes()),
                 Some(KeyParts { prefix, namespace, name: "a.b" })
             );
+        }
+    }
+
+    #[test]
+    fn namespace_selects_itself_and_its_contents() {
+        for (key, expected) in [
+            ("/registry/namespaces/shop", true),
+            ("/registry/services/specs/shop/web", true),
+            ("/registry/example.com/widgets/shop/a", true),
+            ("/registry/minions/shop", false),
+            ("/registry/pods/shop-2/shop", false),
+        ] {
+            assert_eq!(is_of_namespace(key.as_bytes(), "shop"), expected, "{key}");
         }
     }
 }

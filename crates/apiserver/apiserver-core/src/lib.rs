@@ -65,7 +65,7 @@ pub use knarr_admission_core::choose_plugins;
 pub use knarr_admission_core::node_restriction::is_label_for_others;
 pub use knarr_api_core::{EventType, Method};
 pub use knarr_apiserver_context_core::authz_webhook::{Question, Verdict, Verdicts};
-pub use knarr_apiserver_context_core::changes::{ChangeBatch, ChangeQuery};
+pub use knarr_apiserver_context_core::changes::{ChangeBatch, ChangeQuery, is_of_namespace};
 pub use knarr_apiserver_context_core::config::{Access, Config, ExternalIps, Plugins, TokenPolicy};
 pub use knarr_apiserver_context_core::credential::{Claims, Credential};
 pub use knarr_apiserver_context_core::exchange::{Answer, Ask, Content, Cost};

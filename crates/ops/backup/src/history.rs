@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use knarr_apiserver_core::{Moment, pieces};
+use knarr_apiserver_core::{Moment, is_of_namespace, pieces};
 use knarr_history_core::{Author, fields};
 use knarr_json_core::Value;
 use knarr_os::clock::resolve_time_of_day;
@@ -118,6 +118,21 @@ fn resolve_range(past: &Past, text: &str) -> Result<(Revision, Revision), Error>
     Ok((from, to))
 }
 
+/// The keys that a query reads.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Selection<'a> {
+    /// Keys, and prefixes that end in `/`; empty for all.
+    pub keys: &'a [String],
+    /// Narrows them to a Namespace and its contents.
+    pub namespace: Option<&'a str>,
+}
+
+impl Selection<'_> {
+    fn is_in_namespace(&self, key: &[u8]) -> bool {
+        self.namespace.is_none_or(|namespace| is_of_namespace(key, namespace))
+    }
+}
+
 /// The key ranges for the arguments; a trailing `/` makes a prefix.
 fn ranges(keys: &[String]) -> Vec<KeyRange> {
     if keys.is_empty() {
@@ -149,14 +164,14 @@ fn mark_matches(matched: &mut Matched, ranges: &[KeyRange], key: &[u8]) -> bool 
 /// Writes one line per change in the range `at`: revision, time, verb and key.
 pub fn log(
     data: &Path,
-    keys: &[String],
+    selection: Selection<'_>,
     at: &str,
     users: Users,
     out: &mut impl Write,
 ) -> Result<Matched, Error> {
     let past = past(data)?;
     let (from, to) = resolve_range(&past, at)?;
-    let ranges = ranges(keys);
+    let ranges = ranges(selection.keys);
     let every_key = KeyRange::prefix("");
 
     // Without `at`, the range is whatever is retained.
@@ -176,7 +191,7 @@ pub fn log(
             batch => batch?,
         };
 
-        for event in &batch.events {
+        for event in batch.events.iter().filter(|it| selection.is_in_namespace(&it.key)) {
             if !mark_matches(&mut matched, &ranges, &event.key) {
                 continue;
             }
@@ -198,7 +213,7 @@ pub fn log(
 pub fn changes_after(data: &Path, since: u64, out: &mut impl Write) -> Result<usize, Error> {
     let mut lines = Vec::new();
     if past(data)?.newest().0 > since {
-        log(data, &[], &since.to_string(), Users::Hide, &mut lines)?;
+        log(data, Selection::default(), &since.to_string(), Users::Hide, &mut lines)?;
     }
     out.write_all(&lines)?;
     Ok(lines.iter().filter(|byte| **byte == b'\n').count())
@@ -227,15 +242,16 @@ fn is_of_leases(range: &KeyRange) -> bool {
 /// wider range, such a Lease has a `mod_revision` above `at`.
 fn state(
     past: &Past,
-    ranges: &[KeyRange],
+    selection: Selection<'_>,
     at: Revision,
 ) -> Result<BTreeMap<Bytes, KeyValue>, Error> {
     let mut state = BTreeMap::new();
-    for range in ranges {
+    for range in &ranges(selection.keys) {
         let expired =
             if is_of_leases(range) { ExpiredRenewals::Refuse } else { ExpiredRenewals::Skip };
         let kvs = past.page(range, at, usize::MAX, expired)?.kvs;
-        state.extend(kvs.into_iter().map(|kv| (kv.key.clone(), kv)));
+        let selected = kvs.into_iter().filter(|kv| selection.is_in_namespace(&kv.key));
+        state.extend(selected.map(|kv| (kv.key.clone(), kv)));
     }
 
     let leases = state.values().filter(|kv| kv.mod_revision > at).count();
@@ -245,18 +261,18 @@ fn state(
     Ok(state)
 }
 
-/// Writes the objects under `keys` as of `at`, or as of the newest revision.
+/// Writes the selected objects as of `at`, or as of the newest revision.
 pub fn show(
     data: &Path,
-    keys: &[String],
+    selection: Selection<'_>,
     at: Option<&str>,
     form: Encoding,
     out: &mut impl Write,
 ) -> Result<Matched, Error> {
     let past = past(data)?;
     let at = at.map_or(Ok(past.newest()), |at| resolve(&past, at))?;
-    let ranges = ranges(keys);
-    let kvs = state(&past, &ranges, at)?;
+    let ranges = ranges(selection.keys);
+    let kvs = state(&past, selection, at)?;
 
     let mut matched = vec![false; ranges.len()];
     // A later revision marks a Lease whose renewals have expired: see `state`.
@@ -286,16 +302,16 @@ fn object(kv: &KeyValue) -> Option<Value> {
 /// Writes the field-level differences between the two ends of the range `at`.
 pub fn diff(
     data: &Path,
-    keys: &[String],
+    selection: Selection<'_>,
     at: &str,
     managed: ManagedFields,
     out: &mut impl Write,
 ) -> Result<Matched, Error> {
     let past = past(data)?;
     let (from, to) = resolve_range(&past, at)?;
-    let ranges = ranges(keys);
-    let mut before = state(&past, &ranges, from)?;
-    let after = state(&past, &ranges, to)?;
+    let ranges = ranges(selection.keys);
+    let mut before = state(&past, selection, from)?;
+    let after = state(&past, selection, to)?;
 
     let mut matched = vec![false; ranges.len()];
     for (key, new) in &after {
