@@ -159,17 +159,19 @@ fn policy_retain_ends_the_expiry() {
 }
 
 #[test]
-fn ephemeral_volume_of_an_earlier_release_is_marked_as_not_kept() {
-    let mut sim = cluster("true");
-    let mut volume = released("pvc-old");
-    volume["status"]["phase"] = "Bound".into();
-    sim.put(volume);
+fn only_an_ephemeral_claim_of_a_pod_is_marked_as_not_kept() {
+    for (name, expected) in [("db-0-scratch", Some("false")), ("data-db-0", None)] {
+        let mut sim = cluster("true");
+        let mut volume = released("pvc-old");
+        volume["status"]["phase"] = "Bound".into();
+        sim.put(volume);
 
-    let pod =
-        json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "p", "controller": true});
-    let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
-        "metadata": {"name": "data", "namespace": "x", "uid": "old", "ownerReferences": [pod]}});
-    put(&mut sim, claim);
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "name": "db-0", "uid": "p",
+            "controller": true});
+        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+            "metadata": {"name": name, "namespace": "x", "uid": "old", "ownerReferences": [pod]}});
+        put(&mut sim, claim);
 
-    assert_eq!(first_volume(&sim)["metadata"]["annotations"][KEEP_DELETED], "false");
+        assert_eq!(first_volume(&sim)["metadata"]["annotations"][KEEP_DELETED].as_str(), expected);
+    }
 }

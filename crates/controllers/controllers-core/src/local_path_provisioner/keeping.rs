@@ -56,8 +56,11 @@ pub(super) fn key_of_node(cache: &InformerCache, node: &CachedObject) -> Option<
 
 /// Whether a claim belongs to a generic ephemeral volume.
 pub(super) fn is_ephemeral(claim: &CachedObject) -> bool {
-    let mut owners = claim.meta.owner_references.iter();
-    owners.any(|owner| owner.controller && &*owner.api_version == "v1" && &*owner.kind == "Pod")
+    claim.meta.owner_references.iter().any(|owner| {
+        let is_pod = &*owner.api_version == "v1" && &*owner.kind == "Pod";
+        // With `whenScaled: Delete` a Pod also owns a StatefulSet's claim, named TEMPLATE-POD.
+        owner.controller && is_pod && claim.key.name.starts_with(&format!("{}-", owner.name))
+    })
 }
 
 /// Begins to keep a released volume; `None` if it is to be deleted.
