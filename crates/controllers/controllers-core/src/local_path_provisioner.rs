@@ -152,7 +152,7 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(object) = cache.get(key.resource, &key.object) else { return Plan::none() };
     match key.resource {
         VOLUMES => removal::reconcile(cache, object, ctx),
-        NODES => keeping::reconcile_node(cache, object),
+        NODES => keeping::reconcile_node(cache, object, ctx.now),
         _ => provision(cache, object, ctx),
     }
 }

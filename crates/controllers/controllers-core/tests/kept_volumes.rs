@@ -1,5 +1,7 @@
 //! The local-path provisioner keeps released volumes, and purges them.
 
+use std::time::Duration;
+
 use jiff::SignedDuration;
 use knarr_json_core::{Value, json};
 use knarr_pod_api_core::kept_volumes::{
@@ -8,8 +10,9 @@ use knarr_pod_api_core::kept_volumes::{
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER, LOCAL_VOLUMES_DIR, LOCAL_VOLUMES_RELEASED, PROVISIONED_BY,
 };
+use knarr_reconcile_core::{Change, Config, Engine};
 
-use crate::sim::Sim;
+use crate::sim::{Sim, kinds};
 use crate::stale_volumes::{cluster_with, put_stale, run_plans};
 
 fn node(name: &str, host: &str) -> Value {
@@ -99,6 +102,24 @@ fn expired_volume_stays_until_its_node_has_removed_the_directory() {
 }
 
 #[test]
+fn restart_without_history_purges_the_kept_volumes() {
+    let mut sim = with_kept_volume();
+    let config =
+        Config { kinds: kinds(), kept_volume_retention: Some(Duration::ZERO), ..Config::default() };
+    let mut controllers = knarr_controllers_core::enabled_controllers(&config);
+    controllers.retain(|controller| controller.name == "local-path-provisioner");
+
+    sim.engine = Engine::new(controllers, config);
+    for resource in sim.engine.resources() {
+        sim.engine.handle(resource, &Change::Synced(1));
+    }
+    annotate_first(&mut sim, "nodes", "listed", "again");
+    annotate_first(&mut sim, "persistentvolumes", "listed", "again");
+
+    assert_eq!(node_annotation(&sim, LOCAL_VOLUMES_RELEASED), "pvc-b");
+}
+
+#[test]
 fn unreadable_expiry_purges_nothing() {
     let mut sim = with_kept_volume();
     annotate_first(&mut sim, "persistentvolumes", KEPT_UNTIL, "next week");
@@ -143,6 +164,10 @@ fn older_kubelet_gives_up_volumes_under_disk_pressure() {
     let mut node = sim.all("nodes").remove(0);
     node["status"] = json!({"conditions": [{"type": "DiskPressure", "status": "True"}]});
     put(&mut sim, node);
+    // A current kubelet may be about to answer that the volume's disk has room.
+    assert!(is_kept(&first_volume(&sim)));
+
+    pass_hours(&mut sim, 1);
     assert_eq!(node_annotation(&sim, LOCAL_VOLUMES_RELEASED), "pvc-b");
 }
 

@@ -27,6 +27,8 @@ use crate::persistent_volume::is_still_released;
 const DEFAULT_RETENTION: Duration = Duration::from_hours(24);
 /// The longest wait before an expiry is checked again, since the clock may step.
 const RECHECK: Duration = Duration::from_hours(1);
+/// The time that a kubelet has to answer its first list, before it counts as an earlier release's.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounds a Node's annotation. Newer volumes are kept too, and are listed as older ones go.
 const MAX_LISTED: usize = 1000;
 
@@ -85,8 +87,10 @@ pub(super) fn begin(cache: &InformerCache, volume: &CachedObject, ctx: &Ctx<'_>)
 }
 
 /// Purges a kept volume when its time is over.
-pub(super) fn expire(volume: &CachedObject, now: Timestamp) -> Plan {
-    let Some(until) = annotated_time(&volume.tree(), KEPT_UNTIL) else {
+pub(super) fn expire(volume: &CachedObject, ctx: &Ctx<'_>) -> Plan {
+    let now = ctx.now;
+    let mut tree = volume.tree();
+    let Some(until) = annotated_time(&tree, KEPT_UNTIL) else {
         let message = format!("The volume does not expire: {KEPT_UNTIL} is not an RFC 3339 time");
         return Plan::none().with_event(event(
             volume,
@@ -95,6 +99,13 @@ pub(super) fn expire(volume: &CachedObject, now: Timestamp) -> Plan {
             message,
         ));
     };
+
+    // The history's retention may have been shortened since, or turned off.
+    let limit = ctx.config.kept_volume_retention.and_then(|age| after_release(&tree, age));
+    if let Some(limit) = limit.filter(|limit| *limit < until) {
+        tree["metadata"]["annotations"][KEPT_UNTIL] = format!("{limit:.0}").into();
+        return Plan::writes([Write::put_exact(VOLUMES, volume, "", tree)].into());
+    }
 
     if now < until {
         return Plan::none().again_after(now.duration_until(until).unsigned_abs().min(RECHECK));
@@ -108,7 +119,7 @@ fn purge(volume: &CachedObject) -> Write {
 }
 
 /// Purges the kept volumes whose space a node needs, and updates its list.
-pub(super) fn reconcile_node(cache: &InformerCache, node: &CachedObject) -> Plan {
+pub(super) fn reconcile_node(cache: &InformerCache, node: &CachedObject, now: Timestamp) -> Plan {
     let host = hostname(node);
     let volumes = cache.by_index(VOLUMES, &BY_KEEPING_HOST, host);
     let mut volumes: Vec<_> = volumes.map(|volume| (volume, volume.tree())).collect();
@@ -120,8 +131,11 @@ pub(super) fn reconcile_node(cache: &InformerCache, node: &CachedObject) -> Plan
     let namesakes: Vec<Value> = namesakes.map(CachedObject::tree).collect();
 
     let mut plan = Plan::none();
+    if !volumes.is_empty() && namesakes.iter().any(has_disk_pressure) {
+        plan = plan.again_after(ANSWER_TIMEOUT);
+    }
     for (volume, tree) in &volumes {
-        let is_needed = namesakes.iter().all(|node| needs_space_of(node, tree));
+        let is_needed = namesakes.iter().all(|node| needs_space_of(node, tree, now));
         if is_needed && is_kept(tree) && is_still_released(cache, volume) {
             let message = format!("Purging the kept data: node {host} is low on disk space");
             let given_up = event(volume, EventKind::Warning, "VolumeGivenUp", message);
@@ -139,7 +153,7 @@ pub(super) fn reconcile_node(cache: &InformerCache, node: &CachedObject) -> Plan
     plan.then([Write::patch_exact(NODES, node, patch)].into())
 }
 
-fn needs_space_of(node: &Value, volume: &Value) -> bool {
+fn needs_space_of(node: &Value, volume: &Value, now: Timestamp) -> bool {
     let name = api::PersistentVolume(volume).metadata().name();
     let annotations = api::Node(node).metadata().annotations();
     if !annotations[NODE_GIVE_UP].is_null() {
@@ -149,9 +163,18 @@ fn needs_space_of(node: &Value, volume: &Value) -> bool {
     // A kubelet of an earlier release reports only disk pressure, and only for its own disk.
     let Some(dir) = annotations[VOLUMES_DIR].as_str() else { return false };
     let default_path = format!("{dir}/{name}");
-    let mut conditions = api::Node(node).status().conditions();
     volume["spec"]["local"]["path"] == default_path.as_str()
-        && conditions.any(|it| it.type_() == "DiskPressure" && it.status() == "True")
+        && has_disk_pressure(node)
+        && after_release(volume, ANSWER_TIMEOUT).is_some_and(|deadline| deadline <= now)
+}
+
+fn after_release(volume: &Value, delay: Duration) -> Option<Timestamp> {
+    annotated_time(volume, KEPT_SINCE)?.checked_add(delay).ok()
+}
+
+fn has_disk_pressure(node: &Value) -> bool {
+    let mut conditions = api::Node(node).status().conditions();
+    conditions.any(|it| it.type_() == "DiskPressure" && it.status() == "True")
 }
 
 fn event(volume: &CachedObject, kind: EventKind, reason: &'static str, message: String) -> Event {

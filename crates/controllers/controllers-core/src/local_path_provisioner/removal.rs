@@ -73,7 +73,7 @@ pub(super) fn reconcile(cache: &InformerCache, volume: &CachedObject, ctx: &Ctx<
     if is_kept(&tree) {
         return match cache.by_index(NODES, &BY_RELEASED_VOLUME, &volume.key.name).next() {
             Some(_) => withdraw(cache, volume),
-            None => keeping::expire(volume, ctx.now),
+            None => keeping::expire(volume, ctx),
         };
     }
     if !is_being_purged(&tree)
