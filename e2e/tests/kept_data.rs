@@ -99,10 +99,13 @@ fn kept_volumes_are_purged_for_space_on_request_and_with_the_history() {
         machine.knarr(&format!("volumes purge {second} --yes @data")).success();
         expect_purge(&second, 1);
 
+        let tails = || fs::read_dir(machine.path("root/var/lib/knarr/log-tails")).unwrap().count();
+        assert!(tails() > 0);
         server.end(Signal::TERM);
         machine.knarr("store purge-history --yes @data").success();
         let _server = machine.server();
         expect_purge(&newest, 0);
+        eventually(PATIENCE, "the log tails are purged", || tails() == 0);
     });
 }
 

@@ -12,7 +12,7 @@ use knarr_apiserver_core::everything;
 use knarr_backup::history;
 use knarr_backup::in_place::ENCRYPTED;
 use knarr_backup::in_place::effect::resource;
-use knarr_components::kept_volumes;
+use knarr_components::history_purge;
 use knarr_process::confirm::{ConfirmFlags, Unattended};
 use knarr_process::fatal::Fatal;
 use knarr_process::state_format;
@@ -61,7 +61,9 @@ pub(crate) fn run(flags: &PurgeFlags) -> Result<(), Fatal> {
     if effect.is_empty() {
         return Ok(());
     }
-    effect.push("The kept volumes of deleted claims are purged at the next start.".to_owned());
+    effect.push(
+        "Kept volumes and log tails of deleted Pods are purged at the next start.".to_owned(),
+    );
     effect.push("Current objects stay. This cannot be undone.".to_owned());
     if !flags.confirm.confirm(&effect.join("\n"), Unattended::Refuse)? {
         return Ok(());
@@ -70,8 +72,8 @@ pub(crate) fn run(flags: &PurgeFlags) -> Result<(), Fatal> {
     for (data, disk) in stores {
         // The store comes first, because that frees space on a full disk.
         purge_store(disk.clone())?;
-        kept_volumes::request_purge(&data).map_err(|error| {
-            Fatal(format!("failed to request the purge of kept volumes: {error}; run it again"))
+        history_purge::request(&data).map_err(|error| {
+            Fatal(format!("failed to request the purge on the nodes: {error}; run it again"))
         })?;
     }
     Ok(())

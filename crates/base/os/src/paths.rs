@@ -62,7 +62,7 @@ pub fn members(data: &Path) -> PathBuf {
     data.join("members.json")
 }
 
-/// Holds the time of a `knarr store purge-history`, until the kept volumes are purged too.
+/// Holds the time of a `knarr store purge-history`, until it has been passed on to the nodes.
 pub fn history_purged(data: &Path) -> PathBuf {
     data.join("history-purged")
 }

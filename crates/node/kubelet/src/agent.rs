@@ -130,6 +130,8 @@ pub struct NodeConfig {
     pub lease_interval: std::time::Duration,
     /// The container log rotation policy.
     pub log_rotation: log_rotation::Policy,
+    /// How long the log tails of removed containers are kept; zero keeps none.
+    pub log_tail_retention: Duration,
     /// The cluster DNS settings for Pods.
     pub cluster_dns: ClusterDns,
     /// The node's `resolv.conf`.
@@ -597,7 +599,6 @@ fn serve_pods(
 /// Starts the tasks that need only the node, and returns their requests to sync Pods.
 fn spawn_node_tasks(tasks: &mut JoinSet<()>, node: &Arc<Node>) -> mpsc::Receiver<Resync> {
     let (resync, resyncs) = mpsc::channel(MAX_ITEMS);
-    tasks.spawn(crate::log_tails::LogTails::of(&node.config).expire());
     if let Some(folder) = node.config.static_pod_path.clone() {
         tasks.spawn(static_pods::run(node.clone(), folder));
     }
@@ -610,6 +611,8 @@ fn spawn_node_tasks(tasks: &mut JoinSet<()>, node: &Arc<Node>) -> mpsc::Receiver
     tasks.spawn(image_gc::collect(node.clone()));
     tasks.spawn(crate::log_rotation::run(node.clone()));
     tasks.spawn(crate::log_links::run(node.clone()));
+    tasks.spawn(crate::log_tails::expire(node.clone()));
+    tasks.spawn(node.once_registered(crate::log_tails::follow_purge_requests(node.clone())));
     tasks.spawn(cpus::reconcile(node.clone()));
     tasks.spawn(node.once_registered(csi::serve(node.clone())));
     tasks.spawn(node.once_registered(dra::wipe_resource_slices(node.clone())));

@@ -5,30 +5,41 @@
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_kubelet_core::log_tails::{MAX_BYTES, Tail, surplus, tail_name};
+use knarr_client::PatchType;
+use knarr_informer::Scope;
+use knarr_json_core::{Value, json};
+use knarr_kubelet_core::log_tails::{MAX_BYTES, PURGE_REQUEST, Tail, surplus, tail_name};
 use knarr_os::files::{Durability, replace_file};
+use knarr_reconcile_core::Change;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
 use tracing::warn;
 
-use crate::agent::{NodeConfig, blocking};
+use crate::NODES;
+use crate::agent::{Node, NodeConfig, blocking};
 use crate::files::{absent, dir, entry_names};
 use crate::logs::{Log, LogOptions};
+use crate::node_status::own_key;
 
 const PRUNE_PERIOD: Duration = Duration::from_mins(10);
 
 /// The node's directory of log tails. It is not among the Pods' logs, where collectors would read
 /// the lines again.
-#[derive(Clone)]
-pub(crate) struct LogTails(PathBuf);
+pub(crate) struct LogTails {
+    dir: PathBuf,
+    retention: Duration,
+}
 
 impl LogTails {
     pub(crate) fn of(config: &NodeConfig) -> Self {
-        Self(config.state_dir.join("log-tails"))
+        Self { dir: config.state_dir.join("log-tails"), retention: config.log_tail_retention }
     }
 
     fn path(&self, log: &Path) -> Option<PathBuf> {
-        Some(self.0.join(tail_name(log.to_str()?)?))
+        Some(self.dir.join(tail_name(log.to_str()?)?))
     }
 
     /// Saves the tail of a log that is about to be removed.
@@ -52,10 +63,14 @@ impl LogTails {
     }
 
     fn try_save(&self, log: &Path) -> io::Result<()> {
+        if self.retention.is_zero() {
+            return Ok(());
+        }
+
         let Some(path) = self.path(log) else { return Ok(()) };
         let records = last_records(log)?;
 
-        dir(&self.0, 0o700)?;
+        dir(&self.dir, 0o700)?;
         replace_file(&path, &records, Durability::Volatile)?;
         self.prune()
     }
@@ -71,29 +86,61 @@ impl LogTails {
 
     fn prune(&self) -> io::Result<()> {
         let mut tails = Vec::new();
-        for name in entry_names(&self.0)? {
-            match fs::metadata(self.0.join(&name)).and_then(|metadata| metadata.modified()) {
+        for name in entry_names(&self.dir)? {
+            match fs::metadata(self.dir.join(&name)).and_then(|metadata| metadata.modified()) {
                 // After the clock was set back, a tail counts as new.
                 Ok(saved) => tails.push(Tail { name, age: saved.elapsed().unwrap_or_default() }),
                 Err(error) => absent(error)?,
             }
         }
 
-        for tail in surplus(&tails) {
-            fs::remove_file(self.0.join(&tail.name)).or_else(absent)?;
+        for tail in surplus(&tails, self.retention) {
+            fs::remove_file(self.dir.join(&tail.name)).or_else(absent)?;
         }
         Ok(())
     }
+}
 
-    /// Removes expired tails for as long as the node runs.
-    pub(crate) async fn expire(self) {
-        loop {
-            let tails = self.clone();
-            if let Err(error) = blocking(move || tails.prune()).await {
-                warn!(%error, "failed to remove expired log tails; will retry");
-            }
-            tokio::time::sleep(PRUNE_PERIOD).await;
+/// Removes expired tails for as long as the node runs, even without an API server.
+pub(crate) async fn expire(node: Arc<Node>) {
+    loop {
+        let tails = LogTails::of(&node.config);
+        if let Err(error) = blocking(move || tails.prune()).await {
+            warn!(%error, "failed to remove expired log tails; will retry");
         }
+        sleep(PRUNE_PERIOD).await;
+    }
+}
+
+/// Follows the Node, and carries out each [`PURGE_REQUEST`].
+pub(crate) async fn follow_purge_requests(node: Arc<Node>) {
+    let (sender, mut changes) = mpsc::channel(1);
+    let scope = Scope::with_field(NODES, "metadata.name", &node.config.name);
+
+    let purging = async {
+        while let Some((_, change)) = changes.recv().await {
+            let Change::Put(object, _) = change else { continue };
+            let live: Value = serde_json::from_slice(&object).unwrap_or_default();
+            // After a failure the request stays, and arrives again with the next status update.
+            if !live["metadata"]["annotations"][PURGE_REQUEST].is_null() {
+                purge(&node).await;
+            }
+        }
+    };
+    tokio::join!(node.informers.subscribe(scope, sender), purging);
+}
+
+async fn purge(node: &Node) {
+    let tails = LogTails { retention: Duration::ZERO, ..LogTails::of(&node.config) };
+    if let Err(error) = blocking(move || tails.prune()).await {
+        warn!(%error, "failed to purge the log tails; will retry");
+        return;
+    }
+
+    let patch = json!({"metadata": {"annotations": {PURGE_REQUEST: null}}});
+    let patched = node.client.patch(NODES, &own_key(node), "", PatchType::Merge, &patch).await;
+    if let Err(error) = patched {
+        warn!(%error, "failed to report the purge of the log tails; will retry");
     }
 }
 
@@ -119,7 +166,7 @@ mod tests {
     #[test]
     fn bounded_tail_of_whole_lines_outlives_the_log() {
         let root = tempfile::tempdir().unwrap();
-        let tails = LogTails(root.path().join("tails"));
+        let tails = LogTails { dir: root.path().join("tails"), retention: Duration::MAX };
         let pod_logs = root.path().join("ns_pod_uid");
         let log = pod_logs.join("c/0.log");
         let record = |number: u32| format!("2026-01-01T00:00:01Z stdout F {number:069}\n");
@@ -133,5 +180,21 @@ mod tests {
         let bytes = tails.open(&log, LogOptions::default()).unwrap().read().unwrap().unwrap();
         let text = String::from_utf8_lossy(&bytes);
         assert!(text.lines().map(|line| line.parse::<u32>().unwrap()).eq(346..=1000));
+    }
+
+    #[test]
+    fn no_tail_stays_without_history() {
+        let root = tempfile::tempdir().unwrap();
+        let mut tails = LogTails { dir: root.path().join("tails"), retention: Duration::MAX };
+        let log = root.path().join("ns_pod_uid/c/0.log");
+        fs::create_dir_all(log.parent().unwrap()).unwrap();
+        fs::write(&log, "").unwrap();
+        tails.save(&log);
+        assert_eq!(entry_names(&tails.dir).unwrap().len(), 1);
+
+        tails.retention = Duration::ZERO;
+        tails.prune().unwrap();
+        tails.save(&log);
+        assert!(entry_names(&tails.dir).unwrap().is_empty());
     }
 }

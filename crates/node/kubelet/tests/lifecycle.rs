@@ -150,6 +150,7 @@ impl Fixture {
             shutdown_grace_periods: Vec::new(),
             lease_interval: knarr_kubelet::HEARTBEAT,
             log_rotation: LogRotationPolicy { max_size: 1 << 20, max_files: 2 },
+            log_tail_retention: Duration::ZERO,
             cluster_dns: Default::default(),
             resolv_conf: "/etc/resolv.conf".into(),
             address: [127, 0, 0, 1].into(),

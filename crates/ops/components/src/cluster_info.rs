@@ -1,6 +1,8 @@
 //! The settings that servers publish for nodes: address ranges, cluster domain, CA bundle, disabled
 //! add-ons and reserved ports. A joining node therefore needs no flags for them.
 
+use std::time::Duration;
+
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{Method, ObjectKey, Reason, Resource};
@@ -39,6 +41,8 @@ pub struct ClusterInfo {
     /// The CAs of the API servers; empty from a server of an earlier release.
     pub ca_bundle: String,
     pub disabled: Vec<AddOn>,
+    /// Zero from a server of an earlier release, or upstream's: they serve no log tails.
+    pub history_retention: Duration,
 }
 
 impl ClusterInfo {
@@ -48,7 +52,8 @@ impl ClusterInfo {
         let disabled: Vec<_> = self.disabled.iter().map(|add_on| add_on.name()).collect();
         json!({"clusterCIDRs": words(&self.cluster_cidrs),
             "serviceCIDRs": words(&self.service_cidrs), "clusterDomain": self.domain,
-            "caBundle": self.ca_bundle, "disabled": disabled.join(",")})
+            "caBundle": self.ca_bundle, "disabled": disabled.join(","),
+            "historySeconds": self.history_retention.as_secs().to_string()})
     }
 
     fn read(map: &Value) -> Self {
@@ -63,6 +68,7 @@ impl ClusterInfo {
             domain: domain.unwrap_or(DOMAIN).to_owned(),
             ca_bundle: text("caBundle").to_owned(),
             disabled: text("disabled").split(',').filter_map(AddOn::named).collect(),
+            history_retention: Duration::from_secs(text("historySeconds").parse().unwrap_or(0)),
         }
     }
 
@@ -208,6 +214,7 @@ mod tests {
             domain: "example.org".to_owned(),
             ca_bundle: "two CAs".to_owned(),
             disabled: vec![AddOn::Dns, AddOn::KubeProxy],
+            history_retention: Duration::from_hours(2),
         };
         assert_eq!(ClusterInfo::read(&json!({"data": facts.data()})), facts);
         assert_eq!(ClusterInfo::read(&Value::Null).domain, DOMAIN);

@@ -43,7 +43,7 @@ use crate::data_plane::DataPlane;
 use crate::kubelet::optional;
 use crate::virtual_ip::VirtualIpHolder;
 use crate::{
-    backup_schedule, connection, controller_manager, etcd, gateway, health, kept_volumes,
+    backup_schedule, connection, controller_manager, etcd, gateway, health, history_purge,
     missed_rotation, recovery, scheduler, storage,
 };
 
@@ -457,7 +457,7 @@ fn start_reconcilers(
     tasks.spawn(server.clone().register_api_services(shutdown.clone()));
     tasks.spawn(server.clone().maintain_flow_control(shutdown.clone()));
 
-    let purge = kept_volumes::purge_requested(client_of(server.clone()), config.data_dir.clone());
+    let purge = history_purge::finish(client_of(server.clone()), config.data_dir.clone());
     tokio::spawn(process::unless_shutdown(shutdown.clone(), purge));
 }
 
@@ -532,6 +532,7 @@ fn cluster_info(
 ) -> ClusterInfo {
     ClusterInfo {
         ca_bundle: authority.bundle(),
+        history_retention: config.history_retention,
         disabled: config.disabled.clone(),
         cluster_cidrs: ranges.pods.clone(),
         service_cidrs: ranges.services.clone(),

@@ -470,6 +470,7 @@ impl NodeBootstrap {
         }
         let pod_routing = settings.pod_routing.or(runtime.default_pod_routing());
         config.stop_pods = Some(self.stop_pods.subscribe());
+        config.log_tail_retention = cluster.history_retention;
         config.node_key = Some(identity.node_key()?);
         let runtime = ContainerRuntime::new(runtime, paths, peers);
 
@@ -575,6 +576,7 @@ pub(super) fn node_config(
         shutdown_grace_periods: kubelet.shutdown_grace_periods,
         lease_interval: kubelet.lease_interval,
         log_rotation: kubelet.log_rotation,
+        log_tail_retention: Duration::ZERO,
         cluster_dns: facts.cluster_dns,
         resolv_conf: facts.resolv_conf,
         address: facts.address,

@@ -16,6 +16,7 @@ pub mod dns;
 pub mod etcd;
 pub mod gateway;
 pub mod health;
+pub mod history_purge;
 mod ip_pool;
 pub mod kept_volumes;
 pub mod kubelet;

@@ -43,6 +43,8 @@ pub struct ControlPlaneConfig {
     /// The addresses of the default IPPool; if empty, the pool is not written.
     pub load_balancer_ranges: Vec<AddressRange>,
     pub backend: Backend,
+    /// Also applies to the nodes' log tails.
+    pub history_retention: Duration,
     /// The configured listen and advertise peer URLs.
     pub peer_urls: Vec<String>,
     pub etcd_endpoint: EtcdEndpoint,
@@ -79,7 +81,7 @@ impl ServerFlags {
         let mut controllers = self.controllers.config(self.features());
         controllers.controllers.extend(self.add_ons.controllers());
         controllers.keep_deleted_volumes = self.retention.keep_deleted_volumes;
-        controllers.kept_volume_retention = Some(self.retention.history_retention);
+        controllers.kept_volume_retention = Some(self.retention.history_age());
 
         ControllersConfig {
             controllers,
@@ -144,6 +146,7 @@ impl ServerFlags {
             cluster_cidrs: if existing.is_set() { Vec::new() } else { self.cluster_cidr.clone() },
             load_balancer_ranges: self.service_addresses.load_balancer_ip_range.clone(),
             backend: self.backend.config(&self.retention),
+            history_retention: self.retention.history_age(),
             peer_urls: self.backend.peer_urls().collect(),
             etcd_endpoint: self.etcd.endpoint(),
             apiserver: ApiServerLoader::new(self, existing),

@@ -20,7 +20,7 @@ pub struct RetentionFlags {
     ///
     /// History serves old watches and lists, `knarr store log` and point-in-time recovery.
     #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = duration_or_zero)]
-    pub(crate) history_retention: Duration,
+    history_retention: Duration,
     /// Keep the local volumes of deleted claims for --history-retention.
     ///
     /// It is on in a new cluster, and off in one that an earlier release created. The StorageClass
@@ -48,6 +48,11 @@ fn bytes(text: &str) -> Result<u64, String> {
 }
 
 impl RetentionFlags {
+    /// How long history is kept; zero if either of its limits turns it off.
+    pub(crate) fn history_age(&self) -> Duration {
+        if self.history_size == 0 { Duration::ZERO } else { self.history_retention }
+    }
+
     /// Applies the flags to `config`.
     pub fn apply_to(&self, config: StoreConfig) -> StoreConfig {
         let renewals = Some(Renewals { prefix: LEASES, age: self.lease_history_retention });

@@ -11,7 +11,8 @@ use core::time::Duration;
 pub const MAX_BYTES: u64 = 64 << 10;
 /// The number of tails on a node.
 const MAX_TAILS: usize = 512;
-const MAX_AGE: Duration = Duration::from_hours(24);
+/// A Node's annotation that asks its kubelet to remove all tails, and then the annotation.
+pub const PURGE_REQUEST: &str = "knarr.io/purge-log-tails";
 
 /// The file name for the tail of the log `…/NAMESPACE_POD_UID/CONTAINER/ATTEMPT.log`. `None` for
 /// any other path, such as a rotated log's.
@@ -36,9 +37,9 @@ pub struct Tail {
 
 /// The tails to remove: the expired ones, and then the oldest of the namespace that has the most,
 /// so that a busy tenant does not displace the others.
-pub fn surplus(tails: &[Tail]) -> Vec<&Tail> {
+pub fn surplus(tails: &[Tail], retention: Duration) -> Vec<&Tail> {
     let (mut surplus, mut fresh): (Vec<&Tail>, Vec<&Tail>) =
-        tails.iter().partition(|tail| tail.age >= MAX_AGE);
+        tails.iter().partition(|tail| tail.age >= retention);
     fresh.sort_by_key(|tail| tail.age);
 
     // A tail's rank counts from the newest one of its namespace.
@@ -75,7 +76,8 @@ mod tests {
         let mut tails = Vec::from([tail("quiet_old", 86_399), tail("quiet_expired", 86_400)]);
         tails.extend((1..=512).map(|age| tail(&format!("busy_{age}"), age)));
 
-        let names: Vec<&str> = surplus(&tails).into_iter().map(|tail| tail.name.as_str()).collect();
+        let removed = surplus(&tails, Duration::from_hours(24));
+        let names: Vec<&str> = removed.into_iter().map(|tail| tail.name.as_str()).collect();
         assert_eq!(names, ["quiet_expired", "busy_512"]);
     }
 }
