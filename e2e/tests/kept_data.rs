@@ -131,3 +131,26 @@ fn log_of_a_replaced_pod_is_read_at_a_past_revision() {
         assert_eq!(revisions.map(|at| read(at).success()), ["first\n", "second\n"]);
     });
 }
+
+#[test]
+fn reset_removes_a_kept_volume_on_another_disk_only_along_with_the_cluster() {
+    alone(|machine| {
+        let volume = machine.path("disk/pvc-a");
+        let entries = machine.path(VOLUMES);
+        let reset = || {
+            fs::create_dir_all(&volume).unwrap();
+            fs::create_dir_all(&entries).unwrap();
+            std::os::unix::fs::symlink(&volume, entries.join("pvc-a")).unwrap();
+            fs::write(entries.join(".kept-pvc-a"), "").unwrap();
+            machine.knarr("reset --yes @data @root").success();
+        };
+
+        // An agent's record may be older than an undo.
+        reset();
+        assert!(volume.exists());
+
+        machine.server().end(Signal::TERM);
+        reset();
+        assert!(!volume.exists());
+    });
+}

@@ -17,7 +17,8 @@ use knarr_process::pid_file::lock;
 use knarr_process::selection::is_rootless;
 use knarr_process::{kubeconfig, log_file};
 use knarr_rootless::Machine;
-use knarr_store::{OpenError, RealDisk};
+use knarr_store::group::{Owner, owner};
+use knarr_store::{OpenError, ReadDisk, RealDisk};
 use tracing::warn;
 
 /// Flags of `knarr reset`.
@@ -124,10 +125,19 @@ async fn remove_host_state(place: &InstanceFlags, node: &NodePaths) -> Result<()
     }
 
     // Those on other disks would outlive the state directory.
-    for (_, node) in nodes(place) {
-        remove_kept_volumes(&node.state);
+    if is_only_server(&place.data_dir) {
+        for (_, node) in nodes(place) {
+            remove_kept_volumes(&node.state);
+        }
     }
     Ok(())
+}
+
+/// Whether the cluster is known to end with this data directory. If it lives on, it may have handed
+/// a kept volume back while this node was down.
+fn is_only_server(data: &Path) -> bool {
+    let disk = ReadDisk::open(knarr_os::paths::store(data));
+    disk.is_ok_and(|disk| matches!(owner(&disk), Ok(Owner::Store)))
 }
 
 fn remove_logs_and_state(place: &InstanceFlags, node: &NodePaths) -> Result<(), Fatal> {
@@ -221,7 +231,7 @@ fn remove_state(dir: &Path) -> Result<(), Fatal> {
 
 fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
     let mut purged = Vec::new();
-    if !is_rootless() {
+    if !is_rootless() && is_only_server(&place.data_dir) {
         for (_, node) in nodes(place) {
             purged.extend(kept_volume_dirs(&node.state));
         }
