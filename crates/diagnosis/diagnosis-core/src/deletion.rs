@@ -14,6 +14,7 @@ use crate::{Code, Finding, NODES, Object, PODS, Snapshot, events, text, volumes}
 /// Finalizers that belong to Kubernetes, and what each waits for.
 const FINALIZERS: &[(&str, &str)] = &[
     ("foregroundDeletion", "waiting for its dependents to be deleted"),
+    ("local-path.knarr.io/kept", "waiting for its node to remove the data"),
     ("orphan", "waiting for its dependents to be orphaned"),
     ("kubernetes.io/pvc-protection", "Pods still use it"),
     ("kubernetes.io/pv-protection", "a claim is still bound to it"),

@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
 use knarr_json_core::Value;
+use knarr_pod_api_core::kept_volumes::is_kept;
 use knarr_pod_api_core::placement::NodeSelectorTerm;
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER, NO_PROVISIONER, PersistentVolume, PersistentVolumeClaim, SELECTED_NODE,
@@ -303,6 +304,11 @@ pub(crate) fn volume(volume: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
 }
 
 fn release(volume: &Object<'_>) -> String {
+    // Without its claimRef, any tenant's next claim could get the data.
+    if is_kept(volume.tree) {
+        return "its data is kept for a while: `knarr undo` brings the claim back with it".into();
+    }
+
     let patch = volume.kubectl("patch") + r#" -p '{"spec":{"claimRef":null}}'"#;
     format!("to offer it, with its data, to any new claim: {patch}")
 }
