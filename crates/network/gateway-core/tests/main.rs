@@ -8,5 +8,6 @@ mod matcher;
 mod nginx_paths;
 mod prediction;
 mod registration;
+mod response_faults;
 mod traefik;
 mod world;

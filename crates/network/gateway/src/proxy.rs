@@ -21,8 +21,8 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use knarr_gateway_core::{
     Backend, ClientTls, Decision, Denial, Filters, LocalPort, NoRoute, PathStep, Place, Preflight,
-    Protocol, RequestHead, Router, Rule, UrlRedirect, WeightedBackend, forwarded_client,
-    is_trusted, normalised, normalised_path, without_port,
+    Protocol, RequestHead, ResponseFault, Router, Rule, UrlRedirect, WeightedBackend,
+    forwarded_client, is_trusted, normalised, normalised_path, without_port,
 };
 use knarr_http::LingeringBody;
 use rustls::pki_types::CertificateDer;
@@ -213,7 +213,11 @@ impl Proxy {
         }
 
         let origin = request.headers().get(ORIGIN).cloned();
+        let uri = request.uri().clone();
         let result = self.check_and_forward(verdict, request).await;
+        if let Some(fault) = self.fault(verdict, &uri, &result) {
+            rejections::note_fault(verdict.rule().route.as_ref(), fault);
+        }
         let result = result.inspect_err(|it| rejections::note(verdict.rule().route.as_ref(), *it));
         let mut response = result.unwrap_or_else(|(code, message)| answer(code, message));
 
@@ -225,6 +229,31 @@ impl Proxy {
             }
         }
         response
+    }
+
+    fn fault(
+        &self,
+        verdict: &Verdict,
+        uri: &Uri,
+        result: &Result<Response<ResponseBody>, Refusal>,
+    ) -> Option<ResponseFault> {
+        let response = match result {
+            Ok(response) if matches!(response.body(), Either::Left(_)) => response,
+            Err((code, _)) if *code == StatusCode::BAD_GATEWAY => {
+                return Some(ResponseFault::BadGateway);
+            }
+            _ => return None,
+        };
+        if response.status().is_server_error() {
+            return Some(ResponseFault::ServerError);
+        }
+
+        // With a new cookie, the next request differs.
+        if !response.status().is_redirection() || response.headers().contains_key("set-cookie") {
+            return None;
+        }
+        let location = response.headers().get(LOCATION)?.to_str().ok()?;
+        ResponseFault::of_redirect(&self.place(verdict, uri), location)
     }
 
     fn put_hsts(&self, verdict: &Verdict, response: &mut Response<ResponseBody>) {

@@ -1,23 +1,24 @@
-//! Records Warning Events: for the gateway's Service when a pool is full, and for an Ingress whose
-//! body size limit or timeout has ended a request.
-//! Only the client sees that otherwise: the backend gets no request, or no error.
+//! Records Warning Events: for the gateway's Service when a pool is full, for an Ingress whose
+//! body size limit or timeout has ended a request, and for an Ingress or HTTPRoute whose backend
+//! fails or redirects in a loop. Only the client sees that otherwise.
 //!
-//! Anyone can cause such requests, so an Ingress gets at most one Event a minute for each reason,
+//! Anyone can cause such requests, so a route gets at most one Event a minute for each reason,
 //! and the Event has nothing from the request.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::names::dns1123_subdomain;
 use knarr_client::Client;
-use knarr_gateway_core::{Kind, RouteName, gateway_service};
+use knarr_gateway_core::{Kind, ResponseFault, RouteName, gateway_service};
 use knarr_informer::Recorder;
 use knarr_json_core::json;
 use knarr_os::sync::lock;
 use knarr_reconcile_core::{Event, EventKind, EventSource};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use crate::exchange::TIMED_OUT;
 use crate::proxy::Refusal;
@@ -42,6 +43,13 @@ pub(crate) enum Rejection {
         ingress: String,
         event: usize,
     },
+    /// `fault` is an index of [`ResponseFault::ALL`].
+    Response {
+        namespace: String,
+        name: String,
+        is_ingress: bool,
+        fault: usize,
+    },
     FullPool {
         message: String,
     },
@@ -55,6 +63,12 @@ impl Rejection {
                 dns1123_subdomain(namespace).and(dns1123_subdomain(ingress)).ok()?;
                 let (_, reason, message) = EVENTS.get(*event)?;
                 Some((Kind::Ingress, ObjectKey::new(namespace, ingress), reason, message))
+            }
+            Self::Response { namespace, name, is_ingress, fault } => {
+                dns1123_subdomain(namespace).and(dns1123_subdomain(name)).ok()?;
+                let fault = *ResponseFault::ALL.get(*fault)?;
+                let kind = if *is_ingress { Kind::Ingress } else { Kind::HttpRoute };
+                Some((kind, ObjectKey::new(namespace, name), fault.reason(), fault.message()))
             }
             Self::FullPool { message } => {
                 let key = ObjectKey::new(gateway_service::NAMESPACE, gateway_service::NAME);
@@ -76,6 +90,18 @@ pub(crate) fn note(route: Option<&Arc<RouteName>>, refusal: Refusal) {
     }
 }
 
+/// Notes a response that suggests a broken backend.
+pub(crate) fn note_fault(route: Option<&Arc<RouteName>>, fault: ResponseFault) {
+    if let Some(route) = route.filter(|route| matches!(route.kind, "Ingress" | "HTTPRoute")) {
+        extend(vec![Rejection::Response {
+            namespace: route.namespace.to_string(),
+            name: route.name.to_string(),
+            is_ingress: route.kind == "Ingress",
+            fault: fault as usize,
+        }]);
+    }
+}
+
 /// Adds to the pending rejections, as far as there is room.
 pub(crate) fn extend(rejections: Vec<Rejection>) {
     let mut pending = lock(&PENDING);
@@ -93,17 +119,26 @@ pub(crate) fn take() -> Vec<Rejection> {
 /// Records the Events until it is cancelled.
 pub(crate) async fn record(client: Client) {
     let (recorder, _task) = Recorder::start();
+    let mut recorded: HashMap<Rejection, Instant> = HashMap::new();
     loop {
-        let pending = take();
-        for rejection in &pending {
+        recorded.retain(|_, time| time.elapsed() < INTERVAL);
+        for rejection in take() {
+            // Failing routes must not crowd out the gateway's own Events.
+            let is_pool = matches!(rejection, Rejection::FullPool { .. });
+            let limit = if is_pool { 2 * MAX_PENDING } else { MAX_PENDING };
+            if recorded.len() >= limit || recorded.contains_key(&rejection) {
+                continue;
+            }
+
             // An Event is not worth a retry: the next such request causes another.
-            if let Some(event) = event(&client, rejection).await {
+            if let Some(event) = event(&client, &rejection).await {
                 let source = EventSource { component: "gateway", host: String::new() };
                 recorder.record(&client, source, event);
             }
+            recorded.insert(rejection, Instant::now());
         }
 
-        tokio::time::sleep(if pending.is_empty() { POLL } else { INTERVAL }).await;
+        tokio::time::sleep(POLL).await;
     }
 }
 
