@@ -7,14 +7,23 @@ use knarr_api_core::Resource;
 use knarr_json_core::Value;
 
 use crate::references::dangling;
-use crate::{Code, Finding, Object, Snapshot, conditions, text, traffic};
+use crate::{
+    Code, Finding, Object, SERVICES, Snapshot, conditions, events, inspection, logs, text, traffic,
+};
 
 const ADMISSION: &str = "admissionregistration.k8s.io/v1";
 pub(crate) const POLICIES: Resource = Resource::new(ADMISSION, "validatingadmissionpolicies");
+pub(crate) const API_SERVICES: Resource = Resource::new("apiregistration.k8s.io/v1", "apiservices");
+pub(crate) const DEFINITIONS: Resource =
+    Resource::new("apiextensions.k8s.io/v1", "customresourcedefinitions");
 pub(crate) const WEBHOOKS: [(&str, Resource); 2] = [
     ("mutatingwebhookconfiguration", Resource::new(ADMISSION, "mutatingwebhookconfigurations")),
     ("validatingwebhookconfiguration", Resource::new(ADMISSION, "validatingwebhookconfigurations")),
 ];
+
+const FAILED_CREATIONS: &str = "/api/v1/events?fieldSelector=reason%3DFailedCreate&limit=500";
+/// The age up to which a failed call is reported: above the longest back-off of a controller.
+const CALL_MINUTES: i64 = 20;
 
 /// The policy and binding resources that go with an object: mutating or validating.
 fn resources(object: &Object<'_>) -> [Resource; 2] {
@@ -31,6 +40,42 @@ fn service(user: &str, reference: &Value, cluster: &Snapshot) -> Option<Finding>
     let port = reference.get("port").cloned().unwrap_or(443.into());
     traffic::backend(user, (namespace, name), &port, traffic::Explained::None, cluster)
         .filter(|cause| !cause.is_suspicion)
+}
+
+/// Why a call to the webhook of a `clientConfig` has failed with an error message.
+pub(crate) fn failed_call(client: &Value, error: &str, cluster: &Snapshot) -> Option<Finding> {
+    let reference = &client["service"];
+    // A webhook can reject its own Pods.
+    let unreachable = cluster.nested(|| service("clientConfig", reference, cluster));
+    if unreachable.is_some() || !logs::mentions(error, &["certificate", "x509"]) {
+        return unreachable;
+    }
+
+    let namespace = text(reference, "/namespace");
+    let backend = cluster.find(SERVICES, namespace, text(reference, "/name"));
+    let pods = backend.and_then(|it| traffic::selected(&it, cluster)).unwrap_or_default();
+    let stale = pods.iter().find_map(|pod| inspection::replaced_secret(pod, cluster));
+    stale.or_else(|| {
+        let is_rejected = logs::mentions(error, &["peer certificate", "x509"]);
+        let message = "the API server does not accept the webhook's certificate";
+        let remedy = "check its expiry and names, and that caBundle has its issuer";
+        is_rejected.then(|| Finding::new(Code::CertificateNotTrusted, message).remedy(remedy))
+    })
+}
+
+/// A failed call to a webhook that a controller has recently reported. It may work again by now.
+fn reported_failure(webhook: &Value, cluster: &Snapshot) -> Option<Finding> {
+    let name = text(webhook, "/name");
+    let marker = format!("failed calling webhook \"{name}\"");
+    let event = cluster.items(FAILED_CREATIONS).find(|it| {
+        events::message(it).contains(&marker) && cluster.is_recent(events::time(it), CALL_MINUTES)
+    })?;
+
+    let error = events::message(event);
+    let message = format!("a call to webhook {name} failed at {}", events::time(event));
+    let finding = Finding::new(Code::WebhookCallFailed, message).suspicion();
+    let cause = failed_call(&webhook["clientConfig"], error, cluster);
+    Some(finding.because([Finding::detail(error)]).because(cause))
 }
 
 pub(crate) fn webhooks(configuration: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
@@ -61,6 +106,7 @@ fn webhook_problem(webhook: &Value, cluster: &Snapshot) -> Option<Finding> {
         .because(unreachable)
         .because(untrusted)
         .if_caused()
+        .or_else(|| reported_failure(webhook, cluster))
 }
 
 pub(crate) fn policy(policy: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {

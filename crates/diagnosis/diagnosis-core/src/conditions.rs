@@ -39,6 +39,22 @@ const NEGATIVE: &[&str] = &[
 ];
 /// Words in the condition types for which either status is normal.
 const NEUTRAL: &[&str] = &["Progressing", "Reconciling", "Issuing", "Limited", "Pending"];
+/// Words in the condition types for which `False` proves a problem, whatever the kind.
+const REQUIRED: &[&str] = &[
+    "Accepted",
+    "Available",
+    "Established",
+    "Healthy",
+    "Installed",
+    "Programmed",
+    "Ready",
+    "Reconciled",
+    "Succeeded",
+    "Synced",
+    "Valid",
+];
+/// Words in the condition types and phases that a user may have asked for.
+const DELIBERATE: &[&str] = &["Paused", "Suspended"];
 /// Lists in a status whose items have conditions: the list, the word for an item, and its name.
 const NESTED: [(&str, &str, &str); 4] = [
     ("/status/parents", "parent", "/parentRef/name"),
@@ -50,17 +66,49 @@ const NESTED: [(&str, &str, &str); 4] = [
 /// Findings for an object's unhealthy conditions and phase.
 pub(crate) fn unmet(object: &Object<'_>) -> Vec<Finding> {
     let mut found: Vec<Finding> = of(object.at("/status")).collect();
+    add_nested_and_phase(object, &mut found);
+    found
+}
+
+/// Whether the condition that sums up an object's state is true.
+pub(crate) fn reports_ready(object: &Object<'_>) -> bool {
+    let summary = object.condition("Ready").or_else(|| object.condition("Available"));
+    summary.is_some_and(|it| it["status"] == "True")
+}
+
+/// As [`unmet`], for a kind whose conditions have no known meaning. `Ready=True` wins.
+pub(crate) fn of_any_kind(object: &Object<'_>) -> Vec<Finding> {
+    let is_ready = reports_ready(object);
+    let mut found = Vec::new();
+    for condition in object.list("/status/conditions").filter(|it| is_unmet(it)) {
+        let names = ["/type", "/reason"].map(|at| text(condition, at));
+        let is_failure = names.into_iter().any(is_negative)
+            || (has_word(names[0], REQUIRED) && condition["status"] == "False");
+        let is_deliberate = names.into_iter().any(|it| has_word(it, DELIBERATE));
+
+        if is_failure || !is_ready {
+            found.push(describe(condition).suspicion_if(is_ready || is_deliberate || !is_failure));
+        }
+    }
+
+    if !is_ready {
+        add_nested_and_phase(object, &mut found);
+    }
+    found
+}
+
+fn add_nested_and_phase(object: &Object<'_>, found: &mut Vec<Finding>) {
     for (list, word, name) in NESTED {
         found.extend(object.list(list).filter_map(|item| {
             Finding::detail(format!("{word} {}", text(item, name))).because(of(item)).if_caused()
         }));
     }
     let phase = object.text("/status/phase");
-    if found.is_empty() && (phase == "Pending" || is_negative(phase)) {
+    if found.iter().all(|it| it.is_suspicion) && (phase == "Pending" || is_negative(phase)) {
         let parts = [&format!("its phase is {phase}"), object.text("/status/message")];
-        found.push(Finding::new(Code::Condition, joined(&parts)));
+        let finding = Finding::new(Code::Condition, joined(&parts));
+        found.push(finding.suspicion_if(has_word(phase, DELIBERATE)));
     }
-    found
 }
 
 /// Whether a name in CamelCase has one of some words, or its plural.
@@ -78,12 +126,15 @@ fn is_negative(name: &str) -> bool {
 }
 
 fn of(status: &Value) -> impl Iterator<Item = Finding> {
-    let is_unmet = |condition: &&Value| match text(condition, "/type") {
+    items(status, "/conditions").filter(|it| is_unmet(it)).map(describe)
+}
+
+fn is_unmet(condition: &Value) -> bool {
+    match text(condition, "/type") {
         kind if is_negative(kind) => matches!(text(condition, "/status"), "True" | ""),
         _ if condition["status"] == "True" => false,
         kind => !has_word(kind, NEUTRAL) || is_negative(text(condition, "/reason")),
-    };
-    items(status, "/conditions").filter(is_unmet).map(describe)
+    }
 }
 
 /// `not Ready: REASON: MESSAGE`, or `Degraded: REASON: MESSAGE`.

@@ -3,6 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
+use jiff::Timestamp;
 use knarr_json_core::Value;
 
 use crate::finding::quoted;
@@ -12,6 +13,9 @@ use crate::{Code, Finding, Object, Snapshot, events, image, inspection, probes, 
 
 /// How long a restart counts against a running container. The kubelet resets its back-off then.
 pub(crate) const RESTART_MINUTES: i64 = 10;
+
+/// A run of this length that ends without an error has probably done its work.
+const RECYCLE_SECONDS: i64 = 60;
 
 const EXIT_CODES: [(i64, &str); 5] = [
     (126, "the command is not executable"),
@@ -110,6 +114,15 @@ impl<'a> Container<'a> {
         let reason = text(self.status, "/state/waiting/reason");
         let message = text(self.status, "/state/waiting/message");
 
+        let works = self.status["ready"] == true && self.has_restarted(cluster);
+        let awaits_restart = !self.is_running() && !self.is_waiting();
+        if (works || awaits_restart)
+            && let Some(recycled) = self.recycled(cluster)
+        {
+            let problem = works.then(|| inspection::of_working(self, has_pod_facts, cluster));
+            return problem.flatten().or(Some(recycled.suspicion_if(works)));
+        }
+
         // An empty reason means that the container is not waiting: it runs, or has exited.
         let (symptom, output) = match reason {
             "ErrImagePull" | "ImagePullBackOff" | "InvalidImageName" | "ErrImageNeverPull" => {
@@ -132,6 +145,42 @@ impl<'a> Container<'a> {
         };
 
         Some(inspection::of_failing(self, symptom, &output, has_pod_facts, cluster))
+    }
+
+    /// The causes of its last exit, however long ago that was.
+    pub(crate) fn explain_last_exit(&self, cluster: &Snapshot) -> Finding {
+        let run = if self.is_running() { Run::Previous } else { Run::Current };
+        let (symptom, output) = self.explain_exit(run, cluster);
+        inspection::of_failing(self, symptom, &output, false, cluster)
+    }
+
+    /// When the instance of [`Self::last_exit`] started and ended, rounded down to seconds.
+    fn last_run(&self) -> Option<(Timestamp, Timestamp)> {
+        let exit = self.last_exit();
+        Some((text(exit, "/startedAt").parse().ok()?, text(exit, "/finishedAt").parse().ok()?))
+    }
+
+    /// A worker that ends itself after some time, to be started afresh.
+    fn recycled(&self, cluster: &Snapshot) -> Option<Finding> {
+        let (started, finished) = self.last_run()?;
+        let seconds = finished.duration_since(started).as_secs();
+        let is_clean =
+            self.last_exit()["exitCode"] == 0 && self.last_exit()["reason"] != "OOMKilled";
+        if !is_clean || !self.always_restarts() || seconds < RECYCLE_SECONDS {
+            return None;
+        }
+
+        let run = if self.is_running() { Run::Previous } else { Run::Current };
+        let log = logs::tail(self, run, cluster);
+        let ends_with_error = log.lines().next_back().is_some_and(logs::is_error);
+        if ends_with_error || probes::fatal(self, cluster).is_some() {
+            return None;
+        }
+
+        let message = format!("{} exited with code 0 after a minute or more", self.title());
+        let remedy = "if it should not pause, loop in the container: the kubelet delays restarts \
+                      after runs of less than 10 minutes";
+        Some(Finding::new(Code::ContainerRecycled, message).remedy(remedy))
     }
 
     /// Describes its last exit. Also returns the output of that instance.
@@ -173,7 +222,7 @@ impl<'a> Container<'a> {
             .because(meaning.map(|(_, meaning)| Finding::detail(*meaning)))
             .because(output)
             .because(cause);
-        (finding.remedy(self.logs_command(run)), format!("{log}\n{message}"))
+        (finding.remedy(self.logs_command(run, cluster)), format!("{log}\n{message}"))
     }
 
     fn failed_hook(&self, cluster: &Snapshot) -> Option<Finding> {
@@ -200,12 +249,18 @@ impl<'a> Container<'a> {
         })
     }
 
-    fn logs_command(&self, run: Run) -> String {
+    fn logs_command(&self, run: Run, cluster: &Snapshot) -> String {
         let pod = quoted(self.pod.name());
         let name = quoted(self.name());
         let is_waiting = self.state("waiting").is_some() && self.restarts() > 0;
         let previous = if run == Run::Previous || is_waiting { " --previous" } else { "" };
-        format!("kubectl logs {pod}{} -c {name}{previous}", self.pod.namespace_flag())
+        let command =
+            format!("kubectl logs {pod}{} -c {name}{previous}", self.pod.namespace_flag());
+
+        match cluster.log_moment.borrow().as_deref() {
+            Some(moment) => format!("knarr {command} --at={}", quoted(moment)),
+            None => command,
+        }
     }
 
     /// Describes a running container that is not ready. Also returns its output.
@@ -218,7 +273,9 @@ impl<'a> Container<'a> {
             let finding =
                 Finding::new(Code::InitContainerRunning, format!("{title} is still running"));
             return (
-                finding.because(logs::finding(&log)).remedy(self.logs_command(Run::Current)),
+                finding
+                    .because(logs::finding(&log))
+                    .remedy(self.logs_command(Run::Current, cluster)),
                 log,
             );
         }

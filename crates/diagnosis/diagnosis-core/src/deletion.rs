@@ -2,14 +2,17 @@
 
 use alloc::borrow::ToOwned;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_json_core::Value;
 
+use crate::admission::API_SERVICES;
 use crate::finding::quoted;
-use crate::{Code, Finding, NODES, Object, PODS, Snapshot, events, text, volumes};
+use crate::{
+    Code, Finding, NODES, Object, PODS, Snapshot, Target, denied, events, owners, text, volumes,
+};
 
 /// Finalizers that belong to Kubernetes, and what each waits for.
 const FINALIZERS: &[(&str, &str)] = &[
@@ -19,7 +22,12 @@ const FINALIZERS: &[(&str, &str)] = &[
     ("kubernetes.io/pv-protection", "a claim is still bound to it"),
     ("batch.kubernetes.io/job-tracking", "its Job has not counted it yet"),
     ("service.kubernetes.io/load-balancer-cleanup", "waiting for its load balancer to be removed"),
+    (CRD_CLEANUP, "waiting for its objects to be deleted"),
 ];
+const CRD_CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
+/// The number of remaining kinds that are followed, and of the objects of each.
+const MAX_KINDS: usize = 20;
+const MAX_OBJECTS: usize = 3;
 
 pub(crate) fn explain(object: &Object<'_>, cluster: &Snapshot) -> Finding {
     let timestamp = object.text("/metadata/deletionTimestamp");
@@ -28,7 +36,7 @@ pub(crate) fn explain(object: &Object<'_>, cluster: &Snapshot) -> Finding {
         .filter_map(Value::as_str)
         .map(|finalizer| explain_finalizer(object, finalizer, cluster))
         .collect();
-    causes.extend(namespace(object));
+    causes.extend(namespace(object, cluster));
 
     if object.kind == "pod" {
         causes.extend(running(object, cluster));
@@ -53,6 +61,11 @@ fn explain_finalizer(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) -
             Finding::new(Code::FinalizerPending, format!("finalizer {finalizer}: {meaning}"));
         return match finalizer {
             "kubernetes.io/pvc-protection" => finding.because(users(object, cluster)),
+            CRD_CLEANUP => finding.because(terminating(object.name(), "", cluster)),
+            "foregroundDeletion" => {
+                let is_awaited = |it: &Object<'_>| it.is_deleting() && owners::owns(object, it);
+                finding.because(owners::problems_where(object.namespace(), &is_awaited, cluster))
+            }
             _ => finding,
         };
     }
@@ -93,12 +106,54 @@ fn users(claim: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     users.map(|pod| pod.detail("uses it")).collect()
 }
 
-/// The remaining content that a namespace's conditions report.
-fn namespace(object: &Object<'_>) -> impl Iterator<Item = Finding> {
-    let left = object.list("/status/conditions").filter(|condition| {
+/// The conditions of a terminating namespace, and the objects that they point to.
+fn namespace(object: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let unmet = object.list("/status/conditions").filter(|condition| {
         text(condition, "/type").starts_with("Namespace") && condition["status"] == "True"
     });
-    left.map(|condition| Finding::new(Code::Condition, text(condition, "/message")))
+
+    let mut findings = Vec::new();
+    for condition in unmet {
+        let message = text(condition, "/message");
+        findings.push(Finding::new(Code::Condition, message));
+
+        match text(condition, "/type") {
+            "NamespaceContentRemaining" => {
+                // Some resources are remaining: pods. has 1 resource instances, …
+                let parts = message.split([':', ',']).filter_map(|it| it.split_once(" has "));
+                for (resource, _) in parts.take(MAX_KINDS) {
+                    findings.extend(terminating(resource.trim(), object.name(), cluster));
+                }
+            }
+            "NamespaceDeletionContentFailure" => {
+                findings.extend(denied::by_admission(message, cluster))
+            }
+            "NamespaceDeletionDiscoveryFailure" => findings.extend(unavailable_apis(cluster)),
+            _ => {}
+        }
+    }
+    findings
+}
+
+/// Explains the first terminating objects of a resource.
+fn terminating(resource: &str, namespace: &str, cluster: &Snapshot) -> Vec<Finding> {
+    let Some(kind) = Target::find(resource, namespace, "", cluster) else { return Vec::new() };
+    let trees = owners::first_page(kind.path.trim_end_matches('/'), cluster);
+    let objects = trees.map(|tree| Object::new(&kind.kind, tree)).filter(Object::is_deleting);
+    objects
+        .take(MAX_OBJECTS)
+        .filter_map(|it| owners::problem(&kind.resource, &it, cluster))
+        .collect()
+}
+
+fn unavailable_apis(cluster: &Snapshot) -> Vec<Finding> {
+    let apis = cluster.objects(API_SERVICES, "");
+    let unavailable = apis.filter(|it| it.condition_is("Available", "False").is_some());
+    let findings = unavailable.take(MAX_OBJECTS).filter_map(|api| {
+        let finding = owners::problem(&API_SERVICES.to_string(), &api, cluster)?;
+        Some(finding.remedy(format!("only if it is gone for good: {}", api.kubectl("delete"))))
+    });
+    findings.collect()
 }
 
 /// Why a Pod's containers still run: an unreachable node, or the grace period.

@@ -9,20 +9,23 @@ use knarr_api_core::ObjectKey;
 use knarr_api_core::quantity::Quantity;
 use knarr_json_core::Value;
 
-use crate::admission::{POLICIES, WEBHOOKS};
+use crate::admission::{self, DEFINITIONS, POLICIES, WEBHOOKS};
 use crate::finding::quoted;
 use crate::grants::Request;
-use crate::{Code, Finding, Object, Snapshot, items, text};
+use crate::{Code, Finding, Object, Snapshot, Target, disruption, items, owners, text};
 
 /// Explains one kind of rejection, if the message is of that kind.
 type Refusal = fn(&str, &Snapshot) -> Option<Finding>;
 
 const AUTHORIZATION: [Refusal; 2] = [escalation, authorization];
-const ADMISSION: [Refusal; 6] = [quota, unspecified, pod_security, webhook, policy, limit_range];
+const ADMISSION: [Refusal; 7] =
+    [conversion, quota, unspecified, pod_security, webhook, policy, limit_range];
 
 /// Explains a denied request, given the message as kubectl printed it.
 pub fn denied(message: &str, cluster: &Snapshot) -> Option<Finding> {
-    AUTHORIZATION.iter().chain(&ADMISSION).find_map(|refusal| refusal(message, cluster))
+    let known =
+        AUTHORIZATION.iter().chain(&ADMISSION).find_map(|refusal| refusal(message, cluster));
+    known.or_else(|| disruption::refused_eviction(message, cluster))
 }
 
 /// Explains a rejection that an Event reports. Tenants can forge Events, so this never suggests
@@ -139,16 +142,38 @@ fn webhook(message: &str, cluster: &Snapshot) -> Option<Finding> {
     let mut backends = Vec::new();
     for configuration in configurations {
         for hook in configuration.list("/webhooks").filter(|hook| text(hook, "/name") == name) {
-            backends.push(webhook_backend(&configuration, hook, has_failed));
+            let client = &hook["clientConfig"];
+            let cause =
+                has_failed.then(|| admission::failed_call(client, message, cluster)).flatten();
+            backends.push(webhook_backend(&configuration, hook, has_failed && cause.is_none()));
+            backends.extend(cause);
         }
     }
 
-    let finding = Finding::new(Code::WebhookDenied, format!("webhook {name} {outcome}"));
+    let code = if has_failed { Code::WebhookCallFailed } else { Code::WebhookDenied };
+    let finding = Finding::new(code, format!("webhook {name} {outcome}"));
     Some(finding.because(reason).because(backends))
 }
 
+/// Follows `conversion webhook for GROUP/VERSION, Kind=KIND failed` to the kind's definition.
+fn conversion(message: &str, cluster: &Snapshot) -> Option<Finding> {
+    let group = between(message, "conversion webhook for ", "/")?;
+    let kind = format!("{}.{group}", between(message, ", Kind=", " ")?);
+
+    let target = Target::find(&kind, "", "", cluster);
+    let definition = target.and_then(|it| cluster.find(DEFINITIONS, "", &it.resource));
+    let cause = definition.and_then(|it| {
+        let client = it.at("/spec/conversion/webhook/clientConfig");
+        owners::problem(&DEFINITIONS.to_string(), &it, cluster)
+            .or_else(|| admission::failed_call(client, message, cluster))
+    });
+
+    let summary = format!("the conversion webhook of {kind} has failed");
+    Some(Finding::new(Code::WebhookCallFailed, summary).because(cause))
+}
+
 /// Names the URL or the Service that a webhook calls.
-fn webhook_backend(configuration: &Object<'_>, hook: &Value, has_failed: bool) -> Finding {
+fn webhook_backend(configuration: &Object<'_>, hook: &Value, is_unexplained: bool) -> Finding {
     let namespace = text(hook, "/clientConfig/service/namespace");
     let service = text(hook, "/clientConfig/service/name");
     if service.is_empty() {
@@ -158,7 +183,7 @@ fn webhook_backend(configuration: &Object<'_>, hook: &Value, has_failed: bool) -
 
     let message = format!("sends requests to service/{service} in namespace {namespace}");
     let backend = configuration.detail(&message);
-    if !has_failed {
+    if !is_unexplained {
         return backend;
     }
     backend.remedy(format!("knarr why service/{} -n {}", quoted(service), quoted(namespace)))

@@ -1,13 +1,15 @@
-//! Explains why a PodDisruptionBudget protects nothing, or blocks every eviction.
+//! Explains why a PodDisruptionBudget protects nothing, or blocks evictions and drains.
 
 use alloc::format;
 use alloc::vec::Vec;
 
-use knarr_api_core::Resource;
+use knarr_api_core::{Resource, encoded};
 
-use crate::{Code, Finding, Object, PODS, Snapshot, labels, pod, ports, text, workloads};
+use crate::denied::between;
+use crate::{Code, Finding, NODES, Object, PODS, Snapshot, labels, pod, ports, text, workloads};
 
 const BUDGETS: Resource = Resource::new("policy/v1", "poddisruptionbudgets");
+const MAX_REPORTED: usize = 5;
 
 pub(crate) fn explain(budget: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let mut active_pods = cluster.listed(PODS, budget.namespace())?;
@@ -64,4 +66,62 @@ fn exhausted(budget: &Object<'_>, pods: &[Object<'_>], cluster: &Snapshot) -> Fi
     let unready: Vec<_> = pods.iter().copied().filter(|pod| !pod::is_ready(pod)).collect();
     let finding = finding.because(workloads::grouped(&unready, cluster));
     if desired >= expected { finding.remedy(remedy) } else { finding }
+}
+
+/// Whether a budget selects a Pod on a cordoned node.
+pub(crate) fn blocks_drain(budget: &Object<'_>, cluster: &Snapshot) -> bool {
+    let pods: Vec<_> = cluster.objects(PODS, budget.namespace()).filter(pod::is_active).collect();
+    let selected = labels::selected(budget.at("/spec/selector"), &pods);
+
+    let mut cordoned =
+        cluster.items(&format!("{}?fieldSelector=spec.unschedulable%3Dtrue", NODES.path("")));
+    cordoned.any(|node| {
+        selected.iter().any(|it| it.text("/spec/nodeName") == text(node, "/metadata/name"))
+    })
+}
+
+/// The Pods of a node that a drain cannot evict.
+pub(crate) fn undrainable(node: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let selector = encoded(&format!("spec.nodeName={}", node.name()));
+    let pods = cluster.items(&format!("{}?fieldSelector={selector}", PODS.path("")));
+    let pods = pods.map(|tree| Object::of(PODS, tree));
+    let drained = pods.filter(|it| it.controller()["kind"] != "DaemonSet");
+    drained.filter_map(|it| unevictable(&it, cluster)).take(MAX_REPORTED).collect()
+}
+
+/// The budget for which the eviction API refuses a Pod.
+fn unevictable(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    if pod.is_deleting() || pod.text("/status/phase") != "Running" {
+        return None;
+    }
+
+    let budgets = cluster.objects(BUDGETS, pod.namespace());
+    let mut budgets =
+        budgets.filter(|it| !labels::selected(it.at("/spec/selector"), &[*pod]).is_empty());
+    let budget = budgets.next()?;
+    let releases_unready = budget.text("/spec/unhealthyPodEvictionPolicy") == "AlwaysAllow"
+        || budget.count("/status/currentHealthy") >= budget.count("/status/desiredHealthy");
+    let is_allowed =
+        budget.count("/status/disruptionsAllowed") > 0 || (releases_unready && !pod::is_ready(pod));
+    if is_allowed && budgets.next().is_none() {
+        return None;
+    }
+
+    let summary = format!("in namespace {} cannot be evicted", pod.namespace());
+    Some(pod.finding(Code::EvictionBlocked, &summary).because([explain(&budget, cluster)?]))
+}
+
+/// Explains the error of an eviction, as `kubectl drain` or the API server words it.
+pub(crate) fn refused_eviction(message: &str, cluster: &Snapshot) -> Option<Finding> {
+    let markers = ["violate the pod's disruption budget", "more than one PodDisruptionBudget"];
+    let line = message.lines().rfind(|line| markers.iter().any(|it| line.contains(it)))?;
+
+    let name = between(line, "pods/\"", "\"").unwrap_or_default();
+    let namespace = between(line, "-n \"", "\"").unwrap_or("default");
+    let current = cluster.find(PODS, namespace, name).and_then(|it| unevictable(&it, cluster));
+    current.or_else(|| {
+        let finding =
+            Finding::new(Code::EvictionBlocked, "a disruption budget refused the eviction");
+        Some(finding.remedy("knarr why poddisruptionbudgets -A"))
+    })
 }

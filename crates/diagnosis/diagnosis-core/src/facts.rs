@@ -9,7 +9,7 @@ use knarr_pod_facts_core::{ContainerFacts, PodFacts, SUBRESOURCE};
 use serde::Deserialize as _;
 
 use crate::container::Container;
-use crate::{Answer, FACTS, Object, PODS, Snapshot};
+use crate::{Answer, FACTS, Object, PODS, Snapshot, node};
 
 const SUBJECT: &str = "listening ports, files, failed lookups and dropped connections";
 const MAX_REASONS: usize = 5;
@@ -28,12 +28,20 @@ pub(crate) fn of_pod(pod: &Object<'_>, cluster: &Snapshot) -> PodFacts {
         return unavailable("only `knarr why` in the present reads them from the node");
     }
 
+    if cluster.log_moment.borrow().is_some() {
+        return unavailable("the Pod has been deleted");
+    }
+
     let path = PODS.object_path(&ObjectKey::new(pod.namespace(), pod.name()), SUBRESOURCE);
     let tree = match cluster.peek(&format!("{FACTS}{path}")) {
         // Not read yet.
         None => return PodFacts::default(),
         Some(Answer::Absent) => return unavailable("only knarr's current nodes report them"),
-        Some(Answer::Refused(error)) => return unavailable(error.message()),
+        Some(Answer::Refused(error)) => {
+            let load = node::saturation(pod.text("/spec/nodeName"), cluster);
+            let load = load.map(|it| format!("; {}", it.text)).unwrap_or_default();
+            return unavailable(&format!("{error}{load}"));
+        }
         Some(Answer::Found(tree)) => tree,
     };
     let Ok(facts) = PodFacts::deserialize(tree) else {

@@ -12,7 +12,7 @@ use crate::ingress_backends::Proxy;
 use crate::references::{alternatives, dangling, field_or};
 use crate::{
     Code, Finding, Object, SECRETS, Snapshot, conditions, credentials, gateway_service,
-    ingress_backends, items, text,
+    ingress_backends, items, labels, owners, responses, text,
 };
 
 const API: &str = "gateway.networking.k8s.io/v1";
@@ -33,7 +33,8 @@ pub(crate) fn gateway(gateway: &Object<'_>, cluster: &Snapshot) -> Option<Findin
             certificates.extend(match cluster.find(SECRETS, namespace, name) {
                 Some(secret) => credentials::key_pair(&secret, &[], cluster),
                 None => dangling(&user, SECRETS, namespace, name, cluster).map(|missing| {
-                    crate::acme::unissued(&listener["tls"]["options"], name).unwrap_or(missing)
+                    crate::acme::unissued(&listener["tls"]["options"], name)
+                        .unwrap_or_else(|| owners::with_issuers(missing, gateway, name, cluster))
                 }),
             });
         }
@@ -55,6 +56,7 @@ pub(crate) fn route(route: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         route.list("/status/parents").any(|it| it["controllerName"] == GATEWAY_CONTROLLER);
     if is_served_by_knarr {
         causes.extend(gateway_service::outages(cluster));
+        causes.extend(responses::faults(route, cluster));
     }
 
     let proxy =
@@ -108,6 +110,41 @@ fn parent_problem(route: &Object<'_>, reference: &Value, cluster: &Snapshot) -> 
         return Some(parent.finding(Code::ListenerNotFound, &message).because(hint));
     }
 
+    if let Some(finding) = not_allowed(route, &parent, section) {
+        return Some(finding);
+    }
+
     let is_programmed = parent.condition_is("Programmed", "True").is_some();
     if is_programmed { None } else { gateway(&parent, cluster) }
+}
+
+/// Explains the condition `NotAllowedByListeners` by the `allowedRoutes` of each listener.
+fn not_allowed(route: &Object<'_>, parent: &Object<'_>, section: &str) -> Option<Finding> {
+    let statuses = route.list("/status/parents").filter(|it| {
+        text(it, "/parentRef/name") == parent.name()
+            && text(it, "/parentRef/sectionName") == section
+            && field_or(it, "/parentRef/namespace", route.namespace()) == parent.namespace()
+    });
+    let mut conditions = statuses.flat_map(|it| items(it, "/conditions"));
+    conditions.find(|it| it["reason"] == "NotAllowedByListeners")?;
+
+    let listeners =
+        parent.list("/spec/listeners").filter(|it| section.is_empty() || it["name"] == section);
+    let details = listeners.map(|listener| {
+        let namespaces = &listener["allowedRoutes"]["namespaces"];
+        let scope = match text(namespaces, "/from") {
+            "All" => "all namespaces".into(),
+            "Selector" => {
+                format!("namespaces with {}", labels::of_selector(&namespaces["selector"]))
+            }
+            _ => format!("namespace {} only: allowedRoutes defaults to Same", parent.namespace()),
+        };
+        let [name, protocol] = ["/name", "/protocol"].map(|at| text(listener, at));
+        Finding::detail(format!("{protocol} listener {name} allows routes of {scope}"))
+    });
+
+    let message = format!("allows no {} of namespace {}", route.kind, route.namespace());
+    let remedy = "allow the namespace in a listener's allowedRoutes.namespaces (from: Selector or \
+                  All); its protocol and allowedRoutes.kinds must fit too";
+    Some(parent.finding(Code::RouteNotAllowed, &message).because(details).remedy(remedy))
 }

@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_gateway_core::{SHARED_HOSTS, SharedHosts};
+use knarr_gateway_core::{ResponseFault, SHARED_HOSTS, SharedHosts};
 use knarr_ingress_annotations_core::{
     CLASS, CONFIG_MAP, DEFAULT_CERTIFICATE, INGRESS_CLASSES, INGRESSES, Review, class, is_served,
     unhonoured_settings,
@@ -20,7 +20,7 @@ use crate::object::{pairs, strings};
 use crate::references::{dangling, missing};
 use crate::{
     Answer, CONFIG_MAPS, Code, Finding, NAMESPACES, Object, SECRETS, SERVICES, Snapshot, events,
-    gateway_service, text,
+    gateway_service, owners, responses, text,
 };
 
 /// The reasons of Events whose causes are checked directly.
@@ -76,9 +76,12 @@ fn gateway_problems(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     causes.extend(paths(ingress, cluster));
     causes.extend(ingress_backends::mismatches(ingress, cluster));
 
-    let warnings = events::current_warnings(ingress, CHECKED, cluster).into_iter();
+    let mut checked = CHECKED.to_vec();
+    checked.extend(ResponseFault::ALL.map(ResponseFault::reason));
+    let warnings = events::current_warnings(ingress, &checked, cluster).into_iter();
     causes.extend(warnings.filter(|it| !is_outdated_refusal(it, ingress, cluster)));
     causes.extend(ingress_backends::reached_limits(ingress, cluster));
+    causes.extend(responses::faults(ingress, cluster));
     causes.extend(self_signed(ingress, cluster));
     causes
 }
@@ -245,7 +248,9 @@ fn secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
             causes.extend(key_pair(&secret, &hosts, cluster));
         } else if let Some(missing) = dangling("spec.tls", SECRETS, namespace, name, cluster) {
             let unissued = crate::acme::unissued(ingress.at("/metadata/annotations"), name);
-            causes.push(unissued.unwrap_or(missing));
+            causes.push(
+                unissued.unwrap_or_else(|| owners::with_issuers(missing, ingress, name, cluster)),
+            );
         }
 
         causes.extend(tls_host_mismatch(&hosts, &served));

@@ -3,17 +3,21 @@
 use alloc::format;
 use alloc::vec::Vec;
 
+use knarr_api_core::encoded;
 use knarr_cron_core::{Schedule, time_zone};
 
 use crate::workloads::{JOBS, of_pods};
 use crate::{
-    Code, Finding, Object, PODS, Snapshot, dependencies, events, inspection, pod, quantities, text,
+    Answer, Code, Finding, Object, PODS, Snapshot, container, dependencies, events, inspection,
+    items, owners, pod, quantities, text,
 };
 
 fn suspended(object: &Object<'_>) -> Option<Finding> {
     object.is("/spec/suspend").then(|| {
         let resume = format!("{} -p '{{\"spec\":{{\"suspend\":false}}}}'", object.kubectl("patch"));
-        object.finding(Code::Suspended, "is suspended").remedy(resume)
+        object
+            .finding(Code::Suspended, "is suspended")
+            .remedy(format!("only if it should run: {resume}"))
     })
 }
 
@@ -41,7 +45,7 @@ pub(crate) fn job_problem(job: &Object<'_>, cluster: &Snapshot) -> Option<Findin
 }
 
 fn failed(job: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let mut conditions = ["Failed", "FailureTarget"].into_iter().filter_map(|it| job.condition(it));
+    let mut conditions = ["FailureTarget", "Failed"].into_iter().filter_map(|it| job.condition(it));
     let condition = conditions.find(|condition| condition["status"] == "True")?;
 
     let mut cause = Finding::new(Code::Condition, text(condition, "/message"));
@@ -57,15 +61,47 @@ fn failed(job: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let last = pods.max_by_key(|pod| pod.text("/metadata/creationTimestamp"));
 
     let spec = job.at("/spec/template/spec");
-    let details = match last.and_then(|pod| pod::explain(&pod, cluster)) {
+    let problem = match last {
+        Some(pod) => pod::explain(&pod, cluster),
+        None => deleted_pod(job, text(condition, "/lastTransitionTime"), cluster),
+    };
+    let details = match problem {
         Some(pod) => [pod].into(),
         None if reason == "BackoffLimitExceeded" && spec["restartPolicy"] == "OnFailure" => {
-            let message = "its container kept failing, and the Pod was deleted with its logs";
+            let message = "its container kept failing, and the Pod was deleted";
             [Finding::detail(message).remedy("use restartPolicy: Never to keep failed Pods")].into()
         }
         None => dependencies::of_template(spec, job.namespace(), cluster),
     };
     Some(job.finding(Code::JobFailed, "has failed").because([cause]).because(details))
+}
+
+/// The failed containers of a Job's last Pod, from the history. `failed_at` is rounded down, so it
+/// is before the controller deleted the Pod.
+fn deleted_pod(job: &Object<'_>, failed_at: &str, cluster: &Snapshot) -> Option<Finding> {
+    if failed_at.is_empty() {
+        return None;
+    }
+
+    let selector = encoded(&crate::labels::of_selector(job.at("/spec/selector")));
+    let collection = PODS.path(job.namespace());
+    let path = format!("/at/{}{collection}?labelSelector={selector}", encoded(failed_at));
+    let Answer::Found(list) = cluster.peek(&path)? else { return None };
+
+    let pods = items(list, "/items").map(|tree| Object::of(PODS, tree));
+    let owned = pods.filter(|it| owners::owns(job, it));
+    let last = owned.max_by_key(|it| it.text("/metadata/creationTimestamp"))?;
+    let failed = container::all(&last)
+        .filter(|it| it.last_exit()["exitCode"].as_i64().is_some_and(|code| code != 0));
+
+    // A caller that reads no logs cannot answer for those of the past either.
+    let reads_logs = cluster.has_nodes || cluster.log_moment.borrow().is_some();
+    let causes: Vec<Finding> = cluster.at_log_moment(reads_logs.then(|| failed_at.into()), || {
+        failed.map(|it| it.explain_last_exit(cluster)).collect()
+    });
+    last.finding(Code::PodFailed, "was its last Pod, and has been deleted")
+        .because(causes)
+        .if_caused()
 }
 
 pub(crate) fn cron_job(cron: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {

@@ -42,7 +42,9 @@ mod image;
 mod ingress;
 mod ingress_backends;
 mod inspection;
+mod intent;
 mod jobs;
+mod kinds;
 mod labels;
 mod listeners;
 mod logs;
@@ -52,6 +54,7 @@ mod network_policy;
 mod node;
 mod node_paths;
 mod object;
+mod owners;
 mod pod;
 mod policies;
 mod policy_rules;
@@ -62,6 +65,8 @@ mod quantities;
 mod rbac;
 mod references;
 mod regression;
+mod relevance;
+mod responses;
 mod rollouts;
 mod scheduling;
 pub mod sites;
@@ -89,7 +94,7 @@ pub use error::DiagnosisError;
 pub use events::time as event_time;
 pub use finding::{Finding, Reference, quoted, split_remedy};
 pub(crate) use object::Object;
-pub use projection::{BRIEF, NODE_SUMMARIES, Projection, TABLE};
+pub use projection::{BRIEF, METADATA, NODE_SUMMARIES, Projection, TABLE};
 pub use regression::{Edit, configuration, suspects, works};
 pub use snapshot::{Answer, FACTS, LOG, LOOKUP, Snapshot};
 pub use store_keys::{StoreKey, store_keys};
@@ -203,8 +208,12 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
     let tree = cluster.try_read(&target.path).unwrap_or(&knarr_json_core::Value::Null);
     let object = Object::new(&target.kind, tree);
     if diagnosis.as_ref().is_none_or(|finding| finding.is_suspicion) {
-        let suspected = diagnosis.unwrap_or_else(|| object.detail(""));
-        diagnosis = suspected.because(traffic::of_workload(&object, cluster)).if_caused();
+        let unreached = traffic::of_workload(&object, cluster);
+        diagnosis = match diagnosis {
+            Some(suspected) => Some(suspected.because(unreached)),
+            None => object.detail("").because(unreached).if_caused(),
+        };
+        diagnosis = diagnosis.and_then(|it| intent::without_intended(&object, it, cluster));
     }
 
     let unchecked_facts = facts::unchecked(cluster);
@@ -215,6 +224,10 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
             return Ok(Finding { unchecked, ..problem });
         }
         Some(it) => {
+            // The headline replaces the finding's text, so keep one that its causes do not repeat.
+            let is_informative = it.code.role() == Role::Cause
+                || matches!(it.code, Code::Terminating | Code::EvictionBlocked);
+            let it = if is_informative { object.detail("").suspicion().because([it]) } else { it };
             Finding { code: Code::Suspected, text: format!("{healthy}, only suspicions"), ..it }
         }
         None => Finding::new(Code::Healthy, healthy).about(target.reference()),
@@ -240,9 +253,7 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
 pub fn problem(target: &Target, cluster: &Snapshot) -> Result<Option<Finding>, DiagnosisError> {
     match cluster.read(&target.path) {
         None => Ok(None),
-        Some(Answer::Found(tree)) => {
-            Ok(explain(&target.resource, &Object::new(&target.kind, tree), cluster))
-        }
+        Some(Answer::Found(tree)) => Ok(diagnose((&target.resource, &target.kind), tree, cluster)),
         Some(Answer::Absent) => Err(target.absent(cluster).into()),
         Some(Answer::Refused(why)) => Err(why.clone()),
     }
@@ -255,10 +266,12 @@ pub fn diagnose(
     tree: &knarr_json_core::Value,
     cluster: &Snapshot,
 ) -> Option<Finding> {
-    explain(resource, &Object::new(kind, tree), cluster)
+    let object = Object::new(kind, tree);
+    let finding = cluster.follow(object.reference(), || explain(resource, &object, cluster))?;
+    intent::weigh(&object, finding, cluster)
 }
 
-/// The problem of an object of any resource, such as `deployments.apps`.
+/// The problem of an object of any resource, such as `deployments.apps`, as a cause for another.
 pub(crate) fn explain(resource: &str, object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     if object.is_deleting() {
         return Some(deletion::explain(object, cluster));
@@ -280,10 +293,21 @@ pub(crate) fn explain(resource: &str, object: &Object<'_>, cluster: &Snapshot) -
 
 /// Judges a kind without an explainer by its conditions and Warning Events.
 fn explain_unknown_kind(object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let unmet = conditions::unmet(object);
-    let warnings = events::warnings(object, cluster);
-    let summary = if unmet.is_empty() { "has recent Warning Events" } else { "is not ready" };
-    object.finding(Code::NotReady, summary).because(unmet).because(warnings).if_caused()
+    let unmet = conditions::of_any_kind(object);
+    let is_unready = unmet.iter().any(|it| !it.is_suspicion);
+    let summary = match (is_unready, unmet.is_empty()) {
+        (true, _) => "is not ready",
+        (false, false) => "has conditions that may be problems",
+        (false, true) => "has recent Warning Events",
+    };
+
+    let is_ready = conditions::reports_ready(object);
+    let warnings = events::warnings(object, cluster).into_iter();
+    let warnings = warnings.map(|it| it.suspicion_if(is_ready));
+    let awaited = if is_unready { owners::awaited(object, cluster) } else { Vec::new() };
+
+    let finding = object.finding(Code::NotReady, summary);
+    finding.because(unmet).because(warnings).because(awaited).if_caused()
 }
 
 fn explain_conditions(resource: &str, object: &Object<'_>) -> Option<Finding> {

@@ -39,7 +39,7 @@ const ERRORS: [&str; 14] = [
     "not found",
     "timed out",
 ];
-const COLUMNS: usize = 250;
+pub(crate) const COLUMNS: usize = 250;
 const REDACTED: &str = "[redacted]";
 /// A shorter value is redacted only where it is a whole word.
 const SHORT: usize = 4;
@@ -59,7 +59,11 @@ pub(crate) enum Run {
 /// The end of a container's log; empty if it or one of the Pod's Secrets is unreadable.
 pub(crate) fn tail(container: &Container<'_>, run: Run, cluster: &Snapshot) -> String {
     let pod = &container.pod;
-    if !cluster.has_nodes {
+    let moment = cluster.log_moment.borrow().clone();
+    // The log of an instance that was still running then also has later output.
+    let has_ended = run == Run::Previous || !container.is_running();
+    let is_readable = if moment.is_some() { has_ended } else { cluster.has_nodes };
+    if !is_readable {
         return String::new();
     }
 
@@ -74,15 +78,18 @@ pub(crate) fn tail(container: &Container<'_>, run: Run, cluster: &Snapshot) -> S
     };
 
     let path = PODS.object_path(&ObjectKey::new(pod.namespace(), pod.name()), "log");
+    let past = moment.map(|it| format!("/at/{}", encoded(&it))).unwrap_or_default();
     let range = match run {
         Run::Recent => format!("sinceSeconds={RECENT_SECONDS}"),
         _ => format!("previous={}", run == Run::Previous),
     };
-    let name = encoded(container.name());
-    let log = match cluster.peek(&format!("{LOG}{path}?container={name}&{range}&tailLines={LINES}"))
-    {
+    let query = format!("container={}&{range}&tailLines={LINES}", encoded(container.name()));
+    let log = match cluster.peek(&format!("{LOG}{past}{path}?{query}")) {
         Some(Answer::Found(log)) => cleaned(log.as_str().unwrap_or_default(), &values),
         Some(Answer::Refused(error)) => return report_unread(error.message()),
+        Some(Answer::Absent) if !past.is_empty() => {
+            return report_unread("the node has not kept them");
+        }
         _ => return String::new(),
     };
 

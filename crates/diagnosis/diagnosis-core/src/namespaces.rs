@@ -10,7 +10,7 @@ use knarr_json_core::Value;
 
 use crate::object::{containers, pairs};
 use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, JOBS, REPLICA_SETS, STATEFUL_SETS};
-use crate::{CLAIMS, Code, Finding, Object, PODS, SERVICES, Snapshot, jobs, quantities, text};
+use crate::{CLAIMS, Code, Finding, Object, PODS, SERVICES, Snapshot, quantities, text};
 
 const LIMIT_RANGES: Resource = Resource::new("v1", "limitranges");
 
@@ -32,9 +32,8 @@ const MAX_PROBLEMS: usize = 20;
 pub(crate) fn explain(namespace: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let contents = CONTENTS.into_iter().flat_map(|resource| {
         let objects = cluster.objects(resource, namespace.name());
-        objects.filter(|it| !has_checked_owner(it)).filter_map(move |object| match resource {
-            JOBS => jobs::job_problem(&object, cluster),
-            _ => crate::explain(&resource.to_string(), &object, cluster),
+        objects.filter(|it| !has_checked_owner(it)).filter_map(move |object| {
+            crate::diagnose((&resource.to_string(), object.kind), object.tree, cluster)
         })
     });
 

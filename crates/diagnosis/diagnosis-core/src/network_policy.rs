@@ -13,8 +13,8 @@ use crate::finding::abbreviated_list;
 use crate::object::strings;
 use crate::policies::{addresses, evaluate_policies, pair};
 use crate::{
-    Code, Finding, NAMESPACES, Object, PODS, SERVICES, Snapshot, events, items, labels, pod,
-    policy_rules, ports, traffic,
+    Code, Finding, NAMESPACES, Object, PODS, SERVICES, Snapshot, events, facts, inspection, items,
+    labels, pod, policy_rules, ports, traffic,
 };
 
 pub(crate) fn explain(policy: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
@@ -154,8 +154,19 @@ pub(crate) fn blocked_dns(pod: &Object<'_>, cluster: &Snapshot) -> Option<Findin
         cluster,
     ));
     let remedy = "allow egress to UDP and TCP port 53";
-    (access == Access::Denied)
-        .then(|| finding.because([Finding { code: Code::Detail, ..cause }]).remedy(remedy))
+    (access == Access::Denied).then(|| {
+        let finding = finding.because([Finding { code: Code::Detail, ..cause }]).remedy(remedy);
+        finding.suspicion_if(!needs_dns(pod, cluster))
+    })
+}
+
+/// Whether a Pod has tried a lookup. If its node does not report that, a failing Pod may have.
+fn needs_dns(pod: &Object<'_>, cluster: &Snapshot) -> bool {
+    let has_queried = match facts::of_pod(pod, cluster).dropped {
+        Some(drops) => drops.iter().any(|it| it.outbound && it.port == 53),
+        None => !pod::is_ready(pod),
+    };
+    has_queried || inspection::logs_failed_lookup(pod, cluster)
 }
 
 /// The policies that block a Pod from a Service's TCP port, judged by the Service's first Pod.

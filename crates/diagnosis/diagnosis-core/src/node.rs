@@ -5,13 +5,18 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::{LabelSelector, Resource};
+use knarr_api_core::{LabelSelector, ObjectKey, Resource};
 
 use crate::references::alternatives;
 use crate::snapshot::Unknown;
-use crate::{Code, Finding, NODES, Object, Snapshot, labels, node_paths, text};
+use crate::{
+    Answer, Code, FACTS, Finding, NODES, Object, Snapshot, disruption, labels, node_paths,
+    quantities, text,
+};
 
 pub(crate) const RUNTIME_CLASSES: Resource = Resource::new("node.k8s.io/v1", "runtimeclasses");
+const NODE_METRICS: Resource = Resource::new("metrics.k8s.io/v1beta1", "nodes");
+const SATURATED_PERCENT: i64 = 90;
 
 /// The Node of a server, where the gateway runs; or else any Node.
 pub(crate) fn server(cluster: &Snapshot) -> Result<Object<'_>, Unknown> {
@@ -56,14 +61,51 @@ pub(crate) fn explain(node: &Object<'_>, cluster: &Snapshot) -> Option<Finding> 
         Finding::new(Code::NodePressure, format!("{}: {}", text(it, "/type"), text(it, "/message")))
     });
 
-    let cordoned = node.is("/spec/unschedulable").then(|| {
-        Finding::new(Code::NodeCordoned, "it is cordoned: new Pods are not scheduled to it")
-            .remedy(format!("kubectl uncordon {}", node.name()))
-    });
+    let load = if readiness.is_none() { saturation(node.name(), cluster) } else { None };
+    node.finding(Code::NodeUnavailable, "is not fully available for Pods")
+        .because(readiness)
+        .because(pressure)
+        .because(node_paths::of_node(node, cluster))
+        .because(cordon(node, cluster))
+        .because(load)
+        .if_caused()
+}
 
-    let finding = node.finding(Code::NodeUnavailable, "is not fully available for Pods");
-    let blocked = node_paths::of_node(node, cluster);
-    finding.because(readiness).because(pressure).because(blocked).because(cordoned).if_caused()
+/// A cordon, and the Pods that keep the node from being drained.
+fn cordon(node: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    if !node.is("/spec/unschedulable") {
+        return Vec::new();
+    }
+
+    let message = "it is cordoned: new Pods are not scheduled to it";
+    let mut findings = disruption::undrainable(node, cluster);
+    if findings.is_empty() {
+        let remedy = format!("kubectl uncordon {}", node.name());
+        findings.push(Finding::new(Code::NodeCordoned, message).remedy(remedy));
+    } else {
+        findings.insert(0, Finding::new(Code::NodeCordoned, message).suspicion());
+    }
+    findings
+}
+
+/// The suspicion that a node is too busy to answer in time, if its metrics can be read.
+pub(crate) fn saturation(name: &str, cluster: &Snapshot) -> Option<Finding> {
+    if !cluster.has_nodes || name.is_empty() {
+        return None;
+    }
+
+    let path = NODE_METRICS.object_path(&ObjectKey::new("", name), "");
+    let Answer::Found(metrics) = cluster.peek(&format!("{FACTS}{path}"))? else { return None };
+    let used = quantities::parse(&metrics["usage"]["cpu"])?.milli_value();
+    let node = cluster.find(NODES, "", name)?;
+    let capacity = quantities::parse(node.at("/status/capacity/cpu"))?.milli_value();
+
+    let percent = used.saturating_mul(100).checked_div(capacity)?.min(100);
+    (percent >= SATURATED_PERCENT).then(|| {
+        let message = format!("uses {percent} % of its CPU, which can delay probes and requests");
+        let finding = node.finding(Code::NodeSaturated, &message).suspicion();
+        finding.remedy("kubectl top pods -A --sort-by=cpu")
+    })
 }
 
 pub(crate) fn runtime_class(class: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {

@@ -11,8 +11,8 @@ use crate::container::{self, Container};
 use crate::references::field_or;
 use crate::{
     Code, Finding, NODES, Object, Reference, SERVICE_ACCOUNTS, Snapshot, conditions, dependencies,
-    events, inspection, logs, network_policy, quantities, rbac, references, rollouts, scheduling,
-    text, volumes,
+    events, inspection, intent, logs, network_policy, quantities, rbac, references, rollouts,
+    scheduling, text, volumes,
 };
 
 /// The reasons of Events about the steps before a container is created.
@@ -34,7 +34,7 @@ pub(crate) fn is_active(pod: &Object<'_>) -> bool {
 
 /// The problem of a Pod. Its objects are the Pod, and its controller if it has one.
 pub(crate) fn explain(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let mut finding = problem(pod, cluster)?;
+    let mut finding = intent::without_intended(pod, problem(pod, cluster)?, cluster)?;
     let [kind, name] = ["/kind", "/name"].map(|at| text(pod.controller(), at));
     let owner =
         (!name.is_empty()).then(|| Reference::new(&kind.to_lowercase(), pod.namespace(), name));

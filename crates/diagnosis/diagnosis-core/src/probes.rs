@@ -8,7 +8,7 @@ use knarr_json_core::Value;
 
 use crate::container::Container;
 use crate::listeners::Listeners;
-use crate::{Code, Finding, Snapshot, events, items, logs, ports, text};
+use crate::{Code, Finding, Snapshot, events, items, logs, node, ports, text};
 
 /// Lower-case phrases of a probe's result, the cause, and the remedy. `FIELD` stands for the probe,
 /// and `PATH` for its path.
@@ -101,7 +101,7 @@ pub(crate) fn explain(
     let finding = finding.because(probe.evidence());
 
     let cause = probe.wrong_host().or_else(|| probe.rejection());
-    match cause.or_else(|| probe.wrong_port(cluster)).or_else(|| probe.timeout()) {
+    match cause.or_else(|| probe.wrong_port(cluster)).or_else(|| probe.timeout(cluster)) {
         Some(cause) if cause.is_suspicion => finding.because([cause]).because(probe.too_early()),
         Some(cause) => finding.because([cause]),
         None => finding.because(probe.too_early()).remedy(probe.remedy()),
@@ -204,14 +204,15 @@ impl Probe<'_> {
         Finding::new(Code::ProbeWrongPort, message).remedy(format!("correct the port of {field}"))
     }
 
-    fn timeout(&self) -> Option<Finding> {
+    fn timeout(&self, cluster: &Snapshot) -> Option<Finding> {
         logs::mentions(&self.result, &["timeout", "timed out", "deadline exceeded"]).then(|| {
             let field = &self.field;
             let seconds = self.number("timeoutSeconds", 1);
             let why =
                 format!("the check takes longer than {field}.timeoutSeconds, which is {seconds}");
             let remedy = format!("raise timeoutSeconds of {field}, or make the check faster");
-            Finding::new(Code::ProbeTimeout, why).remedy(remedy)
+            let load = node::saturation(self.container.pod.text("/spec/nodeName"), cluster);
+            Finding::new(Code::ProbeTimeout, why).because(load).remedy(remedy)
         })
     }
 

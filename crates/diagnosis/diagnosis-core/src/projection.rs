@@ -16,6 +16,8 @@ pub const TABLE: &str = "table:";
 /// The prefix of a pseudo-path that requests the list after it without the bulk of `managedFields`,
 /// and without the images of Nodes.
 pub const BRIEF: &str = "brief:";
+/// The prefix of a pseudo-path that requests only the metadata of the list after it.
+pub const METADATA: &str = "metadata:";
 /// The pseudo-path of up to 10,000 Nodes, with only names, conditions, addresses and resources.
 pub const NODE_SUMMARIES: &str = "summary:/api/v1/nodes?limit=10000";
 
@@ -35,7 +37,11 @@ const NODE_STATUS: Projection =
     Only(&[("addresses", All), ("allocatable", All), ("conditions", CONDITION)]);
 const NODE_ITEM: Projection = Only(&[("metadata", NAME), ("status", NODE_STATUS)]);
 
-const PREFIXES: [(&str, Projection); 3] = [
+const LIFECYCLE: Projection =
+    Only(&[("name", All), ("namespace", All), ("deletionTimestamp", All)]);
+
+const PREFIXES: [(&str, Projection); 4] = [
+    (METADATA, Except(&[("items", Only(&[("metadata", LIFECYCLE)]))])),
     (TABLE, TABLE_ROWS),
     (BRIEF, Except(&[("items", BRIEF_ITEM)])),
     ("summary:", Except(&[("items", NODE_ITEM)])),

@@ -7,14 +7,20 @@ use alloc::vec::Vec;
 
 use knarr_json_core::{Value, json};
 
+use crate::ingress_backends::routes;
 use crate::object::singular;
+use crate::references::field_or;
 use crate::workloads::REPLICA_SETS;
 use crate::{
-    Change, Code, Finding, Object, PODS, Reference, Revision, Snapshot, Target, dependencies, text,
+    Change, Code, Finding, Object, PODS, Reference, Revision, SERVICES, Snapshot, Target,
+    dependencies, items, logs, pod, text, traffic,
 };
 
 const MAX_SUSPECTS: usize = 10;
+const MAX_PATH_OBJECTS: usize = 30;
 const MAX_LINES: usize = 20;
+/// The width at which a line of a diff is cut, such as a certificate in Base64.
+const MAX_COLUMNS: usize = 120;
 
 /// The objects whose edits may have caused a finding: those that it names, with a Pod's workload,
 /// ConfigMaps and Secrets in place of the Pod.
@@ -29,6 +35,69 @@ pub fn suspects(finding: &Finding, cluster: &Snapshot) -> Vec<Target> {
         _ => [object.clone()].into(),
     });
 
+    resolve(objects, cluster)
+}
+
+/// The objects whose configuration decides how requests pass through some others: from routes to
+/// Services, workloads, ConfigMaps and Secrets.
+pub(crate) fn on_path(start: &[Reference], cluster: &Snapshot) -> Vec<Target> {
+    let mut objects = start.to_vec();
+    let mut index = 0;
+    while index < objects.len().min(MAX_PATH_OBJECTS) {
+        for next in neighbours(&objects[index], cluster).unwrap_or_default() {
+            if !next.name.is_empty() && !objects.contains(&next) {
+                objects.push(next);
+            }
+        }
+        index += 1;
+    }
+
+    let edited = objects.into_iter().filter(|it| !matches!(&*it.kind, "pod" | "replicaset"));
+    resolve(edited, cluster)
+}
+
+fn neighbours(reference: &Reference, cluster: &Snapshot) -> Option<Vec<Reference>> {
+    let Reference { kind, namespace, name } = reference;
+    let target = Target::find(kind, namespace, name, cluster).filter(|_| kind != "secret")?;
+    let object = Object::new(kind, cluster.try_read(&target.path).ok()?);
+
+    let service = |backend: &Value| {
+        Reference::new(
+            "service",
+            field_or(backend, "/namespace", namespace),
+            text(backend, "/name"),
+        )
+    };
+    Some(match kind.as_str() {
+        "ingress" => {
+            let backends = routes(&object).map(|(_, path)| &path["backend"]);
+            let backends = backends.chain([object.at("/spec/defaultBackend")]);
+            backends.map(|it| service(&it["service"])).collect()
+        }
+        "httproute" | "grpcroute" => object
+            .list("/spec/rules")
+            .flat_map(|it| items(it, "/backendRefs"))
+            .map(service)
+            .collect(),
+        "service" => {
+            let pods = pod::sample(&traffic::selected(&object, cluster)?, 1);
+            pods.iter().flat_map(|it| of_pod(it, cluster)).collect()
+        }
+        "pod" => {
+            let services =
+                cluster.objects(SERVICES, namespace).filter(|it| traffic::selects(it, &object));
+            services.map(|it| it.reference()).chain(of_pod(&object, cluster)).collect()
+        }
+        _ => {
+            let sources = dependencies::source_names(object.at("/spec/template/spec")).into_iter();
+            sources
+                .map(|(resource, name)| Reference::new(singular(resource), namespace, name))
+                .collect()
+        }
+    })
+}
+
+fn resolve(objects: impl Iterator<Item = Reference>, cluster: &Snapshot) -> Vec<Target> {
     let mut targets = Vec::new();
     for target in objects.filter_map(|it| Target::find(&it.kind, &it.namespace, &it.name, cluster))
     {
@@ -63,7 +132,10 @@ pub fn works(target: &Target, cluster: &Snapshot) -> bool {
         "cronjobs.batch" => status["lastSuccessfulTime"].is_string(),
         _ => true,
     };
-    is_proven && crate::problem(target, cluster).is_ok_and(|it| it.is_none_or(|it| it.is_suspicion))
+
+    // Logs only explain a failure that the status shows.
+    let problem = cluster.at_log_moment(None, || crate::problem(target, cluster));
+    is_proven && problem.is_ok_and(|it| it.is_none_or(|it| it.is_suspicion))
 }
 
 /// An object without the fields that controllers write; null for null.
@@ -84,9 +156,7 @@ pub fn configuration(object: &Value) -> Value {
 
     let mut annotations = object["metadata"]["annotations"].take();
     if let Some(entries) = annotations.as_object_mut() {
-        entries.retain(|key, _| {
-            !key.starts_with("deployment.kubernetes.io/") && !key.starts_with("pv.kubernetes.io/")
-        });
+        entries.retain(|key, _| object["kind"] != "Node" && !is_bookkeeping(key));
     }
 
     let metadata = &object["metadata"];
@@ -97,6 +167,15 @@ pub fn configuration(object: &Value) -> Value {
     }
     object["metadata"] = retained;
     object
+}
+
+/// Whether a controller keeps its own state in an annotation.
+fn is_bookkeeping(key: &str) -> bool {
+    match key.split('/').next().unwrap_or_default() {
+        "deployment.kubernetes.io" | "pv.kubernetes.io" | "volume.kubernetes.io" => true,
+        "network.knarr.io" => false,
+        domain => domain.ends_with("knarr.io"),
+    }
 }
 
 /// A change of an object's [`configuration`].
@@ -121,14 +200,18 @@ impl Edit {
 
     /// Adds it to a finding. `is_proven` says that the problem began with it.
     pub fn add_to(&self, finding: &mut Finding, target: &Target, is_proven: bool) {
-        let change = self.change();
-        let revision = self.revision.title();
         let start = match is_proven {
             true => "it had no known problem until",
-            false => "the last change to these objects was",
+            false => "the last change that may be related was",
         };
+        let change = self.change();
+        let revision = self.revision.title();
 
-        let lines = change.lines.iter().take(MAX_LINES).map(ToString::to_string);
+        let lines = change.lines.iter().take(MAX_LINES).map(|line| {
+            let line = line.to_string();
+            let shown = logs::shortened(&line, MAX_COLUMNS);
+            format!("{shown}{}", if shown.len() < line.len() { "…" } else { "" })
+        });
         let ellipsis = (change.lines.len() > MAX_LINES).then(|| "  …".to_string());
         let diff = Finding::detail(lines.chain(ellipsis).collect::<Vec<_>>().join("\n"));
 

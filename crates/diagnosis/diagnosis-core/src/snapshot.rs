@@ -4,15 +4,15 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use core::cell::{Cell, RefCell};
+use core::cell::{Cell, OnceCell, RefCell};
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::{ObjectKey, Resource, encoded};
+use knarr_api_core::{Catalog, ObjectKey, Resource, encoded};
 use knarr_json_core::Value;
 use knarr_scheduler_core::Scheduler;
 
 use crate::error::DiagnosisError;
-use crate::{Object, items, text};
+use crate::{Object, Reference, items, text};
 
 /// The API server's response to a GET.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,15 +30,19 @@ pub enum Answer {
 pub const LOOKUP: &str = "dns:";
 
 /// The prefix of a pseudo-path that requests the container log at the API path after it. The
-/// answer is a string. Only a snapshot [`with_nodes`](Snapshot::with_nodes) asks for it.
+/// answer is a string. Only a snapshot [`with_nodes`](Snapshot::with_nodes) or
+/// [`with_logs_at`](Snapshot::with_logs_at) asks for it.
 pub const LOG: &str = "log:";
 
-/// The prefix of a pseudo-path that requests the facts of a Pod at the API path after it. Only a
-/// snapshot [`with_nodes`](Snapshot::with_nodes) asks for it.
+/// The prefix of a pseudo-path that requests the facts of a Pod, or the metrics of a node, at the
+/// API path after it. Only a snapshot [`with_nodes`](Snapshot::with_nodes) asks for it.
 pub const FACTS: &str = "facts:";
 
 /// The path length limit: far above any valid name, and below the limits of HTTP servers.
 const MAX_PATH: usize = 8 << 10;
+
+/// The number of objects in a chain of owners and references.
+const MAX_CHAIN: usize = 6;
 
 /// Whether a path can name an object. References are tenants' text, and upstream's server decodes
 /// `%2F` before it routes, so that a name could otherwise reach a subresource such as `proxy`.
@@ -84,7 +88,7 @@ pub struct Snapshot {
     pub(crate) now: Timestamp,
     /// Whether logs and facts can be read from the nodes.
     pub(crate) has_nodes: bool,
-    /// The reasons that facts from a node are missing.
+    /// Notes on what could not be checked, such as the facts from a node.
     pub(crate) missing_facts: RefCell<BTreeSet<String>>,
     /// Whether the new Pods of a ReplicaSet fit a node without an old one, by its UID.
     pub(crate) rollouts: RefCell<BTreeMap<String, bool>>,
@@ -92,6 +96,11 @@ pub struct Snapshot {
     pub(crate) skips_healthy_pods: Cell<bool>,
     /// Whether the Service that another Pod connects to is being explained.
     is_nested: Cell<bool>,
+    /// The objects that are being explained, each for the one before it.
+    chain: RefCell<Vec<Reference>>,
+    /// The past moment from which the Pods are that are being explained.
+    pub(crate) log_moment: RefCell<Option<String>>,
+    catalog: OnceCell<Catalog>,
 }
 
 impl Snapshot {
@@ -105,6 +114,49 @@ impl Snapshot {
     #[must_use]
     pub fn with_nodes(self) -> Self {
         Self { has_nodes: true, ..self }
+    }
+
+    /// Lets findings use the logs of the Pods of a past moment; the caller must answer [`LOG`]
+    /// paths.
+    #[must_use]
+    pub fn with_logs_at(self, moment: &str) -> Self {
+        Self { log_moment: RefCell::new(Some(moment.into())), ..self }
+    }
+
+    /// Runs `explain` with another moment for logs.
+    pub(crate) fn at_log_moment<T>(
+        &self,
+        moment: Option<String>,
+        explain: impl FnOnce() -> T,
+    ) -> T {
+        let outer = self.log_moment.replace(moment);
+        let result = explain();
+        self.log_moment.replace(outer);
+        result
+    }
+
+    pub(crate) fn catalog(&self) -> &Catalog {
+        self.catalog.get_or_init(Catalog::builtin)
+    }
+
+    pub(crate) fn note_unchecked(&self, note: String) {
+        self.missing_facts.borrow_mut().insert(note);
+    }
+
+    /// Explains the next object of a chain, unless it closes a cycle or the chain is too long.
+    pub(crate) fn follow<T>(
+        &self,
+        object: Reference,
+        explain: impl FnOnce() -> Option<T>,
+    ) -> Option<T> {
+        if self.chain.borrow().len() == MAX_CHAIN || self.chain.borrow().contains(&object) {
+            return None;
+        }
+
+        self.chain.borrow_mut().push(object);
+        let result = explain();
+        self.chain.borrow_mut().pop();
+        result
     }
 
     /// Explains a dependency, unless one is being explained: dependencies can form cycles.

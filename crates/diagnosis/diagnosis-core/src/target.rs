@@ -84,14 +84,10 @@ impl Target {
         (!kind.is_empty() && !kind.contains(',') && !name.is_empty()).then_some((kind, name))
     }
 
-    pub(crate) fn find(
-        kind: &str,
-        namespace: &str,
-        name: &str,
-        cluster: &Snapshot,
-    ) -> Option<Self> {
-        let catalog = Catalog::builtin();
-        let found = built_in(&catalog, kind).map(|kind| Self::built_in(kind, namespace, name));
+    /// As [`Self::parse`], for a kind and a name.
+    pub fn find(kind: &str, namespace: &str, name: &str, cluster: &Snapshot) -> Option<Self> {
+        let found =
+            built_in(cluster.catalog(), kind).map(|kind| Self::built_in(kind, namespace, name));
         found.or_else(|| discover(kind, namespace, name, cluster))
     }
 
@@ -184,7 +180,7 @@ fn discover(word: &str, namespace: &str, name: &str, cluster: &Snapshot) -> Opti
     })
 }
 
-fn path(api_version: &str, plural: &str, namespace: &str, name: &str) -> String {
+pub(crate) fn path(api_version: &str, plural: &str, namespace: &str, name: &str) -> String {
     let root = if api_version.contains('/') { "apis" } else { "api" };
     let name = encoded(name);
     match encoded(namespace).as_str() {

@@ -16,8 +16,8 @@ use crate::finding::abbreviated_list;
 use crate::object::strings;
 use crate::references::{dangling, missing};
 use crate::{
-    Answer, CLAIMS, Code, Finding, NODES, Object, PODS, Snapshot, conditions, events, items,
-    labels, quantities,
+    Answer, CLAIMS, Code, Finding, NODES, Object, PODS, Reference, Snapshot, conditions, events,
+    items, labels, quantities,
 };
 
 const CLASSES: Resource = Resource::new("storage.k8s.io/v1", "storageclasses");
@@ -48,12 +48,8 @@ pub(crate) fn claim(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         )),
         _ => {
             let cause = obstacle(claim, cluster).unwrap_or_else(|| consumer(claim, cluster));
-            Some(
-                claim
-                    .finding(Code::ClaimNotBound, "is not bound")
-                    .because(quantity_typos)
-                    .because([cause]),
-            )
+            let finding = claim.finding(Code::ClaimNotBound, "is not bound");
+            finding.because(quantity_typos).because([cause]).if_caused()
         }
     }
 }
@@ -164,7 +160,8 @@ fn provisioning_obstacle(claim: &Object<'_>, name: &str, cluster: &Snapshot) -> 
 fn consumer(claim: &Object<'_>, cluster: &Snapshot) -> Finding {
     let mut pods = cluster.objects(PODS, claim.namespace());
     let Some(pod) = pods.find(|pod| uses(pod.tree, claim.name())) else {
-        return Finding::detail("it is bound once a Pod uses it (WaitForFirstConsumer)");
+        return Finding::detail("it is bound once a Pod uses it (WaitForFirstConsumer)")
+            .suspicion();
     };
 
     if pod.text("/spec/nodeName").is_empty() {
@@ -321,7 +318,12 @@ fn no_node(volume: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
 
     let message = format!("its nodeAffinity {} matches no node", labels::of_selector(first));
     let hint = labels::closest(&labels::required(first), &nodes);
-    Some(Finding::new(Code::SelectorMatchesNothing, message).because(hint))
+    let mut finding = Finding::new(Code::SelectorMatchesNothing, message).about(volume.reference());
+
+    // Naming the node lets the history be searched for its deletion.
+    let hosts = labels::required(first).into_iter().filter(|it| it.0 == "kubernetes.io/hostname");
+    finding.objects.extend(hosts.map(|(_, name)| Reference::new("node", "", name)));
+    Some(finding.because(hint))
 }
 
 /// A CSI driver that no node has registered.

@@ -10,7 +10,9 @@ use jiff::Timestamp;
 use super::Inspection;
 use crate::finding::{abbreviated_list, quoted};
 use crate::object::{containers, pairs};
-use crate::{CONFIG_MAPS, Code, Finding, Object, SECRETS, items, text};
+use crate::{
+    CONFIG_MAPS, Code, Finding, Object, SECRETS, Snapshot, container, dependencies, items, text,
+};
 
 /// The age up to which an edit is reported if the program may have seen it, or not need it.
 const UNCERTAIN_MINUTES: i64 = 60;
@@ -46,8 +48,10 @@ fn changed_mount(inspection: &Inspection<'_>, started: Timestamp) -> Option<Find
     inspection.environment.mounts.iter().find_map(|mount| {
         let object = mount.source?;
         let sub_path = text(mount.spec, "/subPath");
+        // Programs commonly read a token for each use, but a certificate only once.
+        let is_reread = object.kind == "secret" && !has_certificate(&object);
         let effect = match sub_path {
-            "" if object.kind == "secret" || has_reloader(inspection) => return None,
+            "" if is_reread || has_reloader(inspection) => return None,
             "" if !inspection.cluster.is_recent(object.edited(), UNCERTAIN_MINUTES) => return None,
             "" => "the mounted files are updated, but many programs read them only at the start",
             _ => "a file that is mounted with subPath is never updated",
@@ -56,6 +60,35 @@ fn changed_mount(inspection: &Inspection<'_>, started: Timestamp) -> Option<Find
         let is_renamed = items(&mount.volume[mount.kind()], "/items").next().is_some();
         let is_used = |key: &str| sub_path.is_empty() || is_renamed || key == sub_path;
         changed(inspection, object, started, is_used, effect)
+    })
+}
+
+fn has_certificate(secret: &Object<'_>) -> bool {
+    let mut keys = pairs(secret.at("/data")).map(|(key, _)| key);
+    keys.any(|key| key.ends_with(".crt") || key.ends_with(".pem") || key == "cert")
+}
+
+/// A Secret with a certificate that changed after all containers of a Pod had started.
+pub(crate) fn replaced_secret(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let starts = container::all(pod).map(|it| text(it.status, "/state/running/startedAt"));
+    let started: Timestamp = starts.max()?.parse().ok()?;
+
+    dependencies::secret_names(pod.at("/spec")).into_iter().find_map(|name| {
+        let secret = cluster.find(SECRETS, pod.namespace(), name).filter(has_certificate)?;
+        let is_certain = match cluster.at_start(SECRETS, &secret, started) {
+            Ok(Some(old)) if old["data"] != *secret.at("/data") => true,
+            Ok(_) => return None,
+            // The edit may have been of its labels only.
+            Err(_) => false,
+        };
+
+        let message = format!(
+            "was edited at {}, after {} started, which may still serve the old certificate",
+            secret.edited(),
+            pod.id()
+        );
+        let finding = secret.finding(Code::ConfigurationChanged, &message);
+        Some(finding.suspicion_if(!is_certain).remedy(restart(pod)))
     })
 }
 

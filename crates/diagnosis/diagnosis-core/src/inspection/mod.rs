@@ -12,6 +12,7 @@ mod files;
 mod messages;
 mod mounts;
 mod permissions;
+mod repeated_errors;
 mod resources;
 mod variables;
 
@@ -22,6 +23,7 @@ use knarr_json_core::Value;
 use knarr_pod_facts_core::ContainerFacts;
 
 pub(crate) use self::addresses::Address;
+pub(crate) use self::changes::replaced_secret;
 use self::connections::dropped_clients;
 use self::environment::Environment;
 pub(crate) use self::resources::out_of_memory;
@@ -142,7 +144,7 @@ pub(crate) fn of_failing(
 
     if causes.iter().any(|cause| !cause.is_suspicion) {
         // General advice would mislead beside a known cause.
-        symptom.remedies.retain(|remedy| remedy.starts_with("kubectl logs"));
+        symptom.remedies.retain(|remedy| remedy.contains("kubectl logs"));
         symptom.causes.retain(|general| {
             !general.is_suspicion && causes.iter().all(|it| it.code != general.code)
         });
@@ -172,9 +174,22 @@ pub(crate) fn of_working(
     let finding =
         Finding::new(Code::ContainerImpaired, format!("{} is running", container.title()));
     let finding = finding.because(inspection.causes());
-    let mut finding = finding.because(probes::intermittent(container, cluster)).if_caused()?;
+    let finding = finding.because(probes::intermittent(container, cluster));
+    if finding.causes.is_empty() {
+        return finding.because(repeated_errors::check(&log)).if_caused();
+    }
+
+    let mut finding = finding.if_caused()?;
     finding.causes.splice(..0, logs::finding(&log).filter(|_| log.lines().any(logs::is_error)));
     Some(finding)
+}
+
+/// Whether a container of a Pod has logged a failed DNS lookup.
+pub(crate) fn logs_failed_lookup(pod: &Object<'_>, cluster: &Snapshot) -> bool {
+    crate::container::all(pod).any(|container| {
+        let run = if container.status["ready"] == true { Run::Recent } else { Run::Current };
+        logs::mentions(&logs::tail(&container, run, cluster), &addresses::LOOKUP_FAILURES)
+    })
 }
 
 /// The suspicions about a Pod as a whole.

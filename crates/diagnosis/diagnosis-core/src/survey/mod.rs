@@ -1,8 +1,10 @@
 //! Diagnoses many objects, and groups their problems by cause.
 
+mod harm;
 pub mod sample;
 mod scan;
 mod selection;
+mod stuck;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -11,8 +13,10 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 use core::fmt;
 
+use jiff::Timestamp;
 use knarr_json_core::{Value, json};
 
+use self::harm::{Harm, unhealthy_since};
 pub use self::selection::Selection;
 use crate::finding::{abbreviated_list, visible};
 use crate::{Code, Finding, Object, Reference, Role, Snapshot, diagnose};
@@ -42,6 +46,8 @@ pub struct Case {
     pub finding: Finding,
     /// In the order in which they were checked.
     pub affected: Vec<Affected>,
+    /// The earliest time since which one of them has been unhealthy, if any records that.
+    pub since: Option<Timestamp>,
 }
 
 impl Case {
@@ -65,7 +71,7 @@ pub struct Group<'a> {
     pub code: Code,
     /// Whether the cases are suspicions.
     pub is_suspicion: bool,
-    /// Those that affect the most objects first.
+    /// The most harmful first, and then the largest.
     pub cases: Vec<&'a Case>,
 }
 
@@ -137,20 +143,32 @@ impl Survey {
     fn add(&mut self, names: (&str, &str), same: &[&Value], cluster: &Snapshot) {
         if let Some(finding) = diagnose(names, same[0], cluster) {
             let objects = same.iter().map(|tree| Object::new(names.1, tree).reference());
-            self.add_finding(&finding, names.0, &objects.collect::<Vec<_>>());
+            let since = same.iter().copied().filter_map(unhealthy_since).min();
+            self.add_finding(&finding, names.0, &objects.collect::<Vec<_>>(), since);
         }
     }
 
-    fn add_finding(&mut self, finding: &Finding, resource: &str, objects: &[Reference]) {
+    fn add_finding(
+        &mut self,
+        finding: &Finding,
+        resource: &str,
+        objects: &[Reference],
+        since: Option<Timestamp>,
+    ) {
+        // A terminating Namespace shares its case with the object that holds it.
+        let namespace =
+            if resource == "namespaces" { &objects[0].name } else { &objects[0].namespace };
+
         for branch in branches(finding) {
-            let key = (
-                branch.is_suspicion,
-                branch.cause().code,
-                objects[0].namespace.clone(),
-                words(&branch),
-            );
-            let case =
-                self.cases.entry(key).or_insert(Case { finding: branch, affected: Vec::new() });
+            let key = (branch.is_suspicion, branch.cause().code, namespace.clone(), words(&branch));
+            let case = self.cases.entry(key).or_insert(Case {
+                finding: branch,
+                affected: Vec::new(),
+                since: None,
+            });
+            if !case.finding.is_suspicion {
+                case.since = case.since.into_iter().chain(since).min();
+            }
 
             if !case.affected.iter().any(|it| it.object == objects[0]) {
                 let affected =
@@ -160,7 +178,7 @@ impl Survey {
         }
     }
 
-    /// The established causes, those of nodes first and then the largest; then the suspicions.
+    /// The established causes, the most harmful first and then the largest; then the suspicions.
     pub fn groups(&self) -> Vec<Group<'_>> {
         let mut groups: Vec<Group<'_>> = Vec::new();
         for (&(is_suspicion, code, ..), case) in &self.cases {
@@ -171,11 +189,11 @@ impl Survey {
             }
         }
 
-        groups.iter_mut().for_each(|it| it.cases.sort_by_key(|case| Reverse(case.affected.len())));
-        groups.sort_by_cached_key(|it| {
-            let is_local = it.cases.iter().all(|case| !case.namespace().is_empty());
-            (it.is_suspicion, is_local, Reverse(it.size()))
+        groups.iter_mut().for_each(|it| {
+            it.cases.sort_by_key(|case| (Harm::of(case), Reverse(case.affected.len())))
         });
+        groups
+            .sort_by_cached_key(|it| (it.is_suspicion, Harm::of(it.cases[0]), Reverse(it.size())));
         groups
     }
 
@@ -210,6 +228,9 @@ impl Survey {
             let findings = group.cases.iter().map(|case| {
                 let mut tree = case.finding.to_json();
                 tree["affected"] = case.sorted().iter().map(|it| it.object.to_json()).collect();
+                if let Some(since) = case.since {
+                    tree["since"] = since.to_string().into();
+                }
                 tree
             });
             json!({"code": group.code.name(), "title": group.code.title(),
@@ -232,7 +253,9 @@ impl fmt::Display for Survey {
                 let objects = abbreviated_list(case.sorted().into_iter().map(|it| &it.object));
                 let scope = Some(case.namespace()).filter(|it| !it.is_empty());
                 let scope = scope.map(|it| format!(" in namespace {it}")).unwrap_or_default();
-                writeln!(f, "  {}", visible(&format!("{objects}{scope}")))?;
+                let since =
+                    case.since.map(|it| format!(", unhealthy since {it}")).unwrap_or_default();
+                writeln!(f, "  {}", visible(&format!("{objects}{scope}{since}")))?;
                 case.finding.write(f, 2)?;
             }
         }

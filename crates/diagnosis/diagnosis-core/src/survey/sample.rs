@@ -25,8 +25,14 @@ pub struct Sample<'a> {
     pub warned: Vec<&'a str>,
 }
 
-fn page<'a>(path: &str, query: &str, cluster: &'a Snapshot) -> Result<Sample<'a>, DiagnosisError> {
-    let list = or_nothing(cluster.try_read(&format!("{BRIEF}{path}?{query}")).map(Some))?;
+/// One page of a list. `prefix` selects its projection.
+pub(super) fn page<'a>(
+    prefix: &str,
+    path: &str,
+    query: &str,
+    cluster: &'a Snapshot,
+) -> Result<Sample<'a>, DiagnosisError> {
+    let list = or_nothing(cluster.try_read(&format!("{prefix}{path}?{query}")).map(Some))?;
     let list = list.unwrap_or(&Value::Null);
     let objects = items(list, "/items").collect();
     Ok(Sample {
@@ -42,7 +48,7 @@ fn page<'a>(path: &str, query: &str, cluster: &'a Snapshot) -> Result<Sample<'a>
 /// The server refuses the list.
 pub fn warnings<'a>(namespace: &str, cluster: &'a Snapshot) -> Result<Sample<'a>, DiagnosisError> {
     let query = format!("limit={MAX_WARNINGS}&fieldSelector=type%3DWarning");
-    let mut events = page(&Resource::new("v1", "events").path(namespace), &query, cluster)?;
+    let mut events = page(BRIEF, &Resource::new("v1", "events").path(namespace), &query, cluster)?;
     events.objects.sort_by_key(|it| core::cmp::Reverse(event_time(it)));
     Ok(events)
 }
@@ -55,14 +61,16 @@ pub(super) fn of<'a>(
     query: &str,
     cluster: &'a Snapshot,
 ) -> Result<Sample<'a>, DiagnosisError> {
-    let mut sample = page(&resource.path(namespace), query, cluster)?;
+    let mut sample = page(BRIEF, &resource.path(namespace), query, cluster)?;
     let is_namespaced = sample.objects.first().is_some_and(|it| !namespace_of(it).is_empty());
     if !(sample.is_partial && is_namespaced && namespace.is_empty()) {
         return Ok(sample);
     }
 
     for namespace in warned_namespaces(cluster) {
-        let Ok(extra_page) = page(&resource.path(namespace), query, cluster) else { continue };
+        let Ok(extra_page) = page(BRIEF, &resource.path(namespace), query, cluster) else {
+            continue;
+        };
         sample.objects.retain(|it| namespace_of(it) != namespace);
         sample.objects.extend(extra_page.objects);
         sample.warned.push(namespace);

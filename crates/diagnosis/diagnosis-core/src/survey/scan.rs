@@ -9,10 +9,11 @@ use knarr_api_core::{Resource, encoded};
 use knarr_json_core::Value;
 
 use super::{Limits, Survey, sample};
+use crate::admission::{API_SERVICES, WEBHOOKS};
 use crate::error::DiagnosisError;
 use crate::object::singular;
 use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS};
-use crate::{CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, items, node_paths, pod, text};
+use crate::{CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, items, node, node_paths, pod, text};
 
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
 
@@ -21,8 +22,7 @@ type Suspect = fn(&Value) -> bool;
 
 /// The kinds that are checked besides Pods, each with a quick health test. Without a test, every
 /// object needs a full diagnosis, which also reads the Pods of its namespace.
-const KINDS: [(Resource, Option<Suspect>); 12] = [
-    (NODES, Some(has_bad_condition)),
+const KINDS: [(Resource, Option<Suspect>); 11] = [
     (DEPLOYMENTS, Some(lacks_replicas)),
     (STATEFUL_SETS, Some(lacks_replicas)),
     (DAEMON_SETS, Some(lacks_daemons)),
@@ -35,6 +35,46 @@ const KINDS: [(Resource, Option<Suspect>); 12] = [
     (Resource::new(GATEWAY_API, "gateways"), None),
     (Resource::new(GATEWAY_API, "httproutes"), None),
 ];
+
+/// As [`KINDS`], for the kinds that are checked only for the whole cluster.
+const CLUSTER_KINDS: [(Resource, Option<Suspect>); 6] = [
+    (NODES, Some(has_bad_condition)),
+    (API_SERVICES, Some(is_unavailable)),
+    (WEBHOOKS[0].1, Some(has_webhooks)),
+    (WEBHOOKS[1].1, Some(has_webhooks)),
+    (Resource::new("v1", "persistentvolumes"), Some(has_failed)),
+    (Resource::new("storage.k8s.io/v1", "volumeattachments"), Some(has_attach_error)),
+];
+/// The number of nodes whose load is read, with a request to each.
+const MAX_METERED_NODES: usize = 16;
+
+fn all_kinds() -> impl Iterator<Item = (Resource, Option<Suspect>)> {
+    CLUSTER_KINDS.into_iter().chain(KINDS)
+}
+
+pub(super) fn is_scanned(resource: &str) -> bool {
+    all_kinds().any(|(known, _)| known.to_string() == resource)
+}
+
+fn is_deleting(object: &Value) -> bool {
+    object["metadata"]["deletionTimestamp"].is_string()
+}
+
+fn is_unavailable(api: &Value) -> bool {
+    conditions(api).any(|condition| condition == ("Available", false))
+}
+
+fn has_webhooks(configuration: &Value) -> bool {
+    configuration["webhooks"].is_array()
+}
+
+fn has_failed(volume: &Value) -> bool {
+    volume["status"]["phase"] == "Failed"
+}
+
+fn has_attach_error(attachment: &Value) -> bool {
+    attachment["status"]["attachError"].is_object()
+}
 
 fn count(object: &Value, pointer: &str) -> u64 {
     object.pointer(pointer).and_then(Value::as_u64).unwrap_or_default()
@@ -77,7 +117,9 @@ fn controller(pod: &Value) -> Option<&Value> {
 fn needs_own_diagnosis(pod: &Value) -> bool {
     let is_built_in = |owner: &Value| matches!(text(owner, "/apiVersion"), "apps/v1" | "batch/v1");
     // A built-in controller replaces its failed Pods, or gets its own diagnosis.
-    text(pod, "/status/phase") != "Failed" || !controller(pod).is_some_and(is_built_in)
+    is_deleting(pod)
+        || text(pod, "/status/phase") != "Failed"
+        || !controller(pod).is_some_and(is_built_in)
 }
 
 /// A key that the Pods of one template share.
@@ -127,10 +169,8 @@ impl<'a> Scan<'a> {
         let has_all_pods = self.add_pods()?;
 
         self.cluster.skips_healthy_pods.set(true);
-        let kinds = KINDS
-            .into_iter()
-            .filter(|(resource, _)| *resource != NODES || self.namespace.is_empty());
-        for (resource, suspect) in kinds.collect::<Vec<_>>() {
+        let skipped = if self.namespace.is_empty() { 0 } else { CLUSTER_KINDS.len() };
+        for (resource, suspect) in all_kinds().skip(skipped) {
             if suspect.is_none() && !has_all_pods {
                 self.survey.unchecked.insert(resource.plural.into());
             } else if let Err(error) = self.add_kind(resource, suspect) {
@@ -139,9 +179,23 @@ impl<'a> Scan<'a> {
                 self.survey.unchecked.insert(format!("{} ({reason})", resource.plural));
             }
         }
+        self.add_remaining_kinds();
 
         self.cluster.skips_healthy_pods.set(false);
         Ok(self.survey)
+    }
+
+    /// Scans only one resource, such as `deployments.apps`.
+    pub(super) fn run_for(mut self, wanted: &str) -> Result<Survey, DiagnosisError> {
+        self.cluster.skips_healthy_pods.set(true);
+        let result = match all_kinds().find(|(resource, _)| resource.to_string() == wanted) {
+            Some((resource, suspect)) => self.add_kind(resource, suspect),
+            None if wanted == "pods" => self.add_pods().map(drop),
+            None => Err(format!("{wanted} cannot be scanned alone").into()),
+        };
+
+        self.cluster.skips_healthy_pods.set(false);
+        result.map(|()| self.survey)
     }
 
     /// Some objects, and whether they are all. `what` names them in a note.
@@ -192,7 +246,9 @@ impl<'a> Scan<'a> {
             has_all &= is_complete;
             for pod in pods.into_iter().filter(|pod| needs_own_diagnosis(pod)) {
                 let looks_healthy = pod::looks_healthy(&Object::of(PODS, pod), self.cluster);
-                groups.entry((looks_healthy, symptom(pod))).or_default().push(pod);
+                if !(looks_healthy && self.cluster.skips_healthy_pods.get()) {
+                    groups.entry((looks_healthy, symptom(pod))).or_default().push(pod);
+                }
             }
         }
 
@@ -213,10 +269,17 @@ impl<'a> Scan<'a> {
         suspect: Option<Suspect>,
     ) -> Result<(), DiagnosisError> {
         let (objects, _) = self.list(resource, "", resource.plural)?;
-        let (mut suspects, others): (Vec<_>, Vec<_>) =
-            objects.into_iter().partition(|it| suspect.is_none_or(|test| test(it)));
+        let (mut suspects, others): (Vec<_>, Vec<_>) = objects
+            .into_iter()
+            .partition(|it| is_deleting(it) || suspect.is_none_or(|test| test(it)));
         if resource == NODES {
             suspects.extend(node_paths::blocked_among(&others));
+            let metered = others.iter().copied().take(MAX_METERED_NODES);
+            suspects.extend(
+                metered.filter(|it| {
+                    node::saturation(text(it, "/metadata/name"), self.cluster).is_some()
+                }),
+            );
         }
 
         let groups: Vec<Vec<&Value>> = suspects.into_iter().map(|it| [it].into()).collect();

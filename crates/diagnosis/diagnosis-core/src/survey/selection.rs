@@ -34,6 +34,9 @@ impl Selection<'_> {
     /// The selection is invalid, or its objects cannot be listed.
     pub fn survey(&self, limits: Limits, cluster: &Snapshot) -> Result<Survey, DiagnosisError> {
         let Self { namespace, selector, .. } = *self;
+        // Discards the notes of earlier rounds, in which responses were still missing.
+        cluster.missing_facts.take();
+
         let wanted =
             LabelSelector::parse(selector).map_err(|error| format!("invalid selector: {error}"))?;
         let targets = self.targets(&wanted, cluster)?;
@@ -69,6 +72,20 @@ impl Selection<'_> {
         }
         survey.unchecked.extend(facts::unchecked(cluster));
         Ok(survey)
+    }
+
+    /// Diagnoses the objects of one of the usual kinds, without inspecting healthy Pods.
+    ///
+    /// # Errors
+    /// Its objects cannot be listed.
+    pub fn scan_kind(
+        &self,
+        resource: &str,
+        limits: Limits,
+        cluster: &Snapshot,
+    ) -> Result<Survey, DiagnosisError> {
+        let Self { namespace, selector, .. } = *self;
+        Scan { namespace, selector, limits, cluster, survey: Survey::default() }.run_for(resource)
     }
 
     /// The kind and name of each argument. The name of a whole kind is empty.
@@ -168,7 +185,7 @@ fn add_object(
         Some(Answer::Absent) => {
             let finding = Finding::new(Code::ObjectNotFound, target.absent(cluster));
             let object = target.reference();
-            survey.add_finding(&finding.about(object.clone()), &target.resource, &[object]);
+            survey.add_finding(&finding.about(object.clone()), &target.resource, &[object], None);
         }
     }
     Ok(())

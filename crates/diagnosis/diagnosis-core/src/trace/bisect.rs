@@ -28,7 +28,11 @@ impl Outcome {
     /// The outcome of [`trace`](crate::trace).
     pub fn of(trace: &Result<Trace, DiagnosisError>) -> Self {
         match trace {
-            Ok(trace) => trace.end().map_or(Self::Works, |step| Self::Fails(step.layer)),
+            Ok(trace) => {
+                // A failed response dates a client's request, not a change.
+                let end = trace.end().filter(|step| step.layer != "response");
+                end.map_or(Self::Works, |step| Self::Fails(step.layer))
+            }
             // Drop the hints after the semicolon, which change with unrelated objects.
             Err(why) => Self::Invalid(why.message().split(';').next().unwrap_or_default().into()),
         }

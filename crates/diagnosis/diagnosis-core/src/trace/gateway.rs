@@ -15,11 +15,16 @@ use knarr_ingress_annotations_core::{CLASS, INGRESSES, Review};
 use knarr_json_core::Value;
 
 use super::{Client, Step};
+use crate::credentials::covers;
 use crate::finding::abbreviated_list;
 use crate::ingress_backends::{mismatches, routes};
+use crate::object::strings;
 use crate::policies::put;
 use crate::snapshot::Unknown;
-use crate::{Code, Finding, Object, SECRETS, SERVICES, ingress, items, references, text};
+use crate::{
+    Code, Finding, Object, SECRETS, SERVICES, gateway_api, ingress, items, references, responses,
+    text,
+};
 
 /// The kinds that decide a request's route, and whether each is namespaced.
 const KINDS: [(Kind, bool); 9] = [
@@ -167,6 +172,12 @@ impl Client<'_> {
 
         let endpoints: Vec<_> = endpoints.iter().map(|it| (it.ip(), it.port())).collect();
         self.trace_endpoints(&endpoints, None, steps)?;
+
+        if !steps.iter().any(|step| step.ends) {
+            for finding in self.responses(&decision.rule, &head) {
+                steps.push(Step { layer: "response", ends: !finding.is_suspicion, finding });
+            }
+        }
         Ok(true)
     }
 
@@ -191,13 +202,47 @@ impl Client<'_> {
             )
         });
 
+        let http_routes = self.routes_with_host(head.host, namespace);
         let hosts: Vec<&str> = ingresses.iter().flat_map(routes).map(|(host, _)| host).collect();
-        let similar_hosts = if hosts.contains(&head.host) {
+        let similar_hosts = if hosts.contains(&head.host) || !http_routes.is_empty() {
             None
         } else {
             references::alternatives(head.host, &hosts, "Ingresses have the hosts")
         };
-        Finding::new(Code::NoRoute, message).because(hints.take(3)).because(similar_hosts)
+        Finding::new(Code::NoRoute, message)
+            .because(hints.take(3))
+            .because(http_routes)
+            .because(similar_hosts)
+    }
+
+    /// The HTTPRoutes that name a host, with the problem of those that are not accepted.
+    fn routes_with_host(&self, host: &str, namespace: &str) -> Vec<Finding> {
+        let candidates = self.cluster.objects(Kind::HttpRoute.resource(), namespace);
+        let with_host = candidates
+            .filter(|it| strings(it.tree, "/spec/hostnames").any(|name| covers(name, host)));
+
+        let findings = with_host.take(3).map(|route| {
+            let mut conditions =
+                route.list("/status/parents").flat_map(|it| items(it, "/conditions"));
+            let is_accepted =
+                conditions.any(|it| it["type"] == "Accepted" && it["status"] == "True");
+            let problem = if is_accepted { None } else { gateway_api::route(&route, self.cluster) };
+            problem.unwrap_or_else(|| route.finding(Code::Hint, "has that host"))
+        });
+        findings.collect()
+    }
+
+    /// The failed responses that the gateway has recently seen for a rule's route.
+    fn responses(&self, rule: &Rule, head: &RequestHead<'_>) -> Vec<Finding> {
+        let Some((_, route)) = self.object_of(rule) else { return Vec::new() };
+
+        // An Event names no host or scheme, and no path but the root.
+        let mut hosts =
+            routes(&route).map(|(host, _)| host).chain(strings(route.tree, "/spec/hostnames"));
+        let is_same_url =
+            head.path == "/" && head.query.is_empty() && hosts.all(|it| it == head.host);
+        let faults = responses::faults(&route, self.cluster).into_iter();
+        faults.map(|it| it.suspicion_if(!is_same_url)).collect()
     }
 
     /// The Ingress or HTTPRoute of a rule.

@@ -1,7 +1,7 @@
 //! The Diagnosis section of `kubectl describe --why`, from the same analysis as `knarr why`.
 
 use knarr_diagnosis_core::DiagnosisError;
-use knarr_diagnosis_core::{Answer, Finding, Snapshot, Target, problem};
+use knarr_diagnosis_core::{Answer, Finding, Projection, Snapshot, Target, problem};
 use knarr_kubectl_core::Result;
 use knarr_kubectl_core::tree::qualified;
 
@@ -36,7 +36,7 @@ fn diagnose(cx: &Context<'_>, info: &Info<'_>) -> Result<Option<Finding>> {
         }
 
         for path in missing {
-            let answer = match cx.api()?.json(Request::get(&path)) {
+            let answer = match cx.api()?.json(Request::get(Projection::of(&path).1)) {
                 Ok(tree) => Answer::Found(tree),
                 Err(error) if error.is_not_found() => Answer::Absent,
                 Err(error) => Answer::Refused(DiagnosisError::Request(error.text())),

@@ -1,0 +1,47 @@
+//! Reports the failed responses that the gateway has recorded as Events of an Ingress or route.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_gateway_core::ResponseFault;
+
+use crate::{Code, Finding, Object, Snapshot, events};
+
+/// The age up to which an Event is reported.
+const RECENT_MINUTES: i64 = 15;
+/// The age up to which an Event shows the present state. The gateway repeats it every minute.
+const CURRENT_MINUTES: i64 = 2;
+
+const LOOP_REMEDY: &str = "if the backend redirects to HTTPS, make it trust X-Forwarded-Proto or \
+                           turn that off: the gateway terminates TLS";
+
+pub(crate) fn faults(route: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let recorded = events::about(route, cluster);
+    // Without the `Z`, the time sorts before fractional times in the same second.
+    let edited = route.edited().trim_end_matches('Z');
+
+    let findings = ResponseFault::ALL.into_iter().filter_map(|fault| {
+        let time = events::time(recorded.iter().find(|it| it["reason"] == fault.reason())?);
+        let is_relevant = time >= edited && cluster.is_recent(time, RECENT_MINUTES);
+        is_relevant.then(|| describe(fault, time, cluster))
+    });
+    findings.collect()
+}
+
+fn describe(fault: ResponseFault, time: &str, cluster: &Snapshot) -> Finding {
+    let (code, remedy) = match fault {
+        ResponseFault::RootRedirectLoop | ResponseFault::RedirectLoop => {
+            (Code::RedirectLoop, LOOP_REMEDY)
+        }
+        ResponseFault::ServerError => (Code::ErrorResponses, "read the logs of the backend"),
+        ResponseFault::BadGateway => {
+            (Code::ErrorResponses, "check the backend's port, protocol and restarts")
+        }
+    };
+
+    // Any client can provoke an error with an unusual request.
+    let is_proven =
+        fault == ResponseFault::RootRedirectLoop && cluster.is_recent(time, CURRENT_MINUTES);
+    let message = format!("the gateway reported at {time}: {}", fault.message());
+    Finding::new(code, message).suspicion_if(!is_proven).remedy(remedy)
+}

@@ -1,0 +1,64 @@
+//! Ranks the cases of a survey by their harm, and dates them.
+
+use jiff::Timestamp;
+use knarr_json_core::Value;
+
+use super::Case;
+use crate::{Code, items, text};
+
+/// What a problem impairs, the worst first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Harm {
+    /// A node, the API or the gateway, which any workload may need.
+    Cluster,
+    Traffic,
+    Workload,
+    Other,
+}
+
+impl Harm {
+    pub(super) fn of(case: &Case) -> Self {
+        if case.finding.has(&[Code::WebhookCallFailed, Code::GatewayUnavailable]) {
+            return Self::Cluster;
+        }
+        if matches!(case.finding.code, Code::Terminating | Code::EvictionBlocked) {
+            return Self::Other;
+        }
+        case.affected.iter().map(|it| Self::of_kind(&it.object.kind)).min().unwrap_or(Self::Other)
+    }
+
+    fn of_kind(kind: &str) -> Self {
+        match kind {
+            "node" | "apiservice" | "customresourcedefinition" => Self::Cluster,
+            "service" | "ingress" | "gateway" => Self::Traffic,
+            "deployment" | "statefulset" | "daemonset" | "pod" => Self::Workload,
+            _ if kind.ends_with("webhookconfiguration") => Self::Cluster,
+            _ if kind.ends_with("route") => Self::Traffic,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Since when an object has been unhealthy, if it records that.
+pub(super) fn unhealthy_since(object: &Value) -> Option<Timestamp> {
+    if let Ok(deleted) = text(object, "/metadata/deletionTimestamp").parse() {
+        return Some(deleted);
+    }
+    if object["status"]["phase"] == "Pending" && object["status"]["conditions"].is_null() {
+        return text(object, "/metadata/creationTimestamp").parse().ok();
+    }
+
+    let of_parents = items(object, "/status/parents").flat_map(|it| items(it, "/conditions"));
+    let unmet = items(object, "/status/conditions").chain(of_parents).filter(|it| is_unmet(it));
+    unmet.filter_map(|it| text(it, "/lastTransitionTime").parse().ok()).min()
+}
+
+fn is_unmet(condition: &Value) -> bool {
+    let is_true = condition["status"] == "True";
+    match text(condition, "/type") {
+        "Ready" | "Available" | "PodScheduled" | "Accepted" | "Programmed" | "ResolvedRefs"
+        | "Established" | "ScalingActive" => !is_true,
+        "Failed" | "ReplicaFailure" | "Degraded" => is_true,
+        kind => is_true && kind.ends_with("Pressure"),
+    }
+}
