@@ -2,9 +2,9 @@
 //! history.
 //!
 //! A request gives the time in a header or a path prefix (`/at/WHEN/api/v1/…`). Only plain reads of
-//! stored objects are supported. Authorization uses the current rules, so a past role neither
-//! grants nor withholds access. A list at an older revision takes the same path: the shell's result
-//! becomes the storage of one response.
+//! stored objects and of logs are supported. Authorization uses the current rules, so a past role
+//! neither grants nor withholds access. A list at an older revision takes the same path: the
+//! shell's result becomes the storage of one response.
 //!
 //! Invariant: a role in a namespace gives no access to the history of an earlier namespace of that
 //! name, whose objects were another tenant's.
@@ -16,17 +16,19 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api_core::{DefinitionVersion, Kind, Reason, Status};
+use knarr_api_core::{DefinitionVersion, Kind, ObjectKey, Reason, Status};
 use knarr_apiserver_context_core::history::{Moment, PastRange, PastRefusal};
+use knarr_apiserver_context_core::object::tree_at;
 use knarr_apiserver_context_core::rbac::Attributes;
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
 use knarr_apiserver_context_core::{Context, Exchange, User, authz, custom, lookup};
+use knarr_json_core::Value;
 use knarr_mvcc_core::{KeyRange, Revision};
 
 use crate::call::{serves, unserved};
 use crate::response::Response;
 use crate::subresource::Subresource;
-use crate::{discovery, read};
+use crate::{discovery, read, streams};
 
 /// The revision at which the request's namespace was created, if `at` is before it and the user
 /// may not make this request in all namespaces.
@@ -65,6 +67,13 @@ pub(crate) async fn serve(
     if !serves(&kind, &info) {
         return Err(unserved(&kind, &info));
     }
+    // A request for a Pod's facts arrives as one for its log.
+    if info.group.is_empty() && info.subresource == "log" && request.path.ends_with("/log") {
+        let (pod, _) =
+            object_at(exchange, request, &info, user, (&kind, &info.object), moment).await?;
+        let pod = pod.ok_or_else(|| Status::not_found(kind.group_resource(), &info.object.name))?;
+        return streams::past_log(&exchange.context(), &pod, &info, &request.query);
+    }
     if Subresource::of(&kind, &info.subresource).is_none() {
         return Err(only_reads("only stored objects support point-in-time reads"));
     }
@@ -74,6 +83,22 @@ pub(crate) async fn serve(
     Lookup { exchange, request, info: &info, kind: &kind, user, purpose: Purpose::TimeTravel }
         .run(moment)
         .await
+}
+
+/// An object of a built-in kind at a past moment, with that revision. `info` is the authorized
+/// request, whose namespace limits the history.
+pub(crate) async fn object_at(
+    exchange: &Exchange,
+    request: &Request,
+    info: &RequestInfo,
+    user: &User,
+    (kind, key): (&Arc<Kind>, &ObjectKey),
+    moment: Moment,
+) -> Result<(Option<Value>, Revision), Status> {
+    let lookup = Lookup { exchange, request, info, kind, user, purpose: Purpose::TimeTravel };
+    let past = lookup.read(KeyRange::single(kind.key(key).into_bytes()), moment, 1).await?;
+    let object = past.kvs.first().map(|kv| tree_at(kind, kv)).transpose()?;
+    Ok((object, past.revision))
 }
 
 /// Serves a list, from the archive if its revision has left memory.
@@ -179,13 +204,8 @@ impl Lookup<'_> {
         });
 
         past.map_err(|refusal| match refusal {
-            PastRefusal::Gone(message) if is_time_travel => Status::expired(message),
-            PastRefusal::Gone(_) => read::gone_list(self.info),
-            PastRefusal::Future(newest) => Status::bad_request(format!(
-                "that point is in the future: the newest revision is {}",
-                newest.0
-            )),
-            PastRefusal::Failed(message) => Status::internal(message),
+            PastRefusal::Gone(_) if !is_time_travel => read::gone_list(self.info),
+            refusal => refusal.into(),
         })
     }
 

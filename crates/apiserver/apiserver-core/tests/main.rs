@@ -4,6 +4,7 @@
 mod advisories;
 mod bindings;
 mod cluster;
+mod deleted_data;
 mod embedded_crds;
 mod expansion;
 mod field_index;
@@ -16,6 +17,7 @@ mod query_parameters;
 mod replaced_node;
 mod stored_by_releases;
 mod takeover;
+mod timeline;
 mod tunnel;
 mod unauthenticated;
 mod updates;

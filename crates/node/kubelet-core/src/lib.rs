@@ -21,8 +21,8 @@ mod storage;
 mod sync;
 
 pub use container::{
-    apparmor, config, dns_config, handlers, log_rotation, logs, mounts, running_pods, swap,
-    sysctls, termination,
+    apparmor, config, dns_config, handlers, log_rotation, log_tails, logs, mounts, running_pods,
+    swap, sysctls, termination,
 };
 pub use error::{ConfigError, DeviceError, SpecError};
 pub use images::{credential_provider, image_archives, image_gc, image_peers};
@@ -34,8 +34,8 @@ pub use resource_managers::{
     cpu_manager, devices, memory_manager, node_resources, nvidia, topology_manager,
 };
 pub use storage::{
-    env, env_file, ephemeral_storage, fstab, node_mounts, pod_certificates, services, tokens,
-    trust_bundles, volume_plugins, volumes,
+    env, env_file, ephemeral_storage, fstab, kept_volumes, node_mounts, pod_certificates, services,
+    tokens, trust_bundles, volume_plugins, volumes,
 };
 pub use sync::{
     Action, Decision, DriverMounts, EndpointState, Failure, FailureReason, ImageState, Observed,
