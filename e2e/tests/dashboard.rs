@@ -101,7 +101,9 @@ fn overview_groups_causes_and_links_to_each_object() {
         assert_has(&browser.wait_for("[data-part=capacity]", "Used"), &["1 of 1 node Ready"]);
         eventually(PATIENCE, "each cause is one row", || {
             let causes = browser.text(".cause h3");
-            causes.lines().count() == 3 && causes.contains("A selector matches nothing")
+            // The test machine may be saturated.
+            let problems = causes.lines().filter(|it| !it.contains("saturated"));
+            problems.count() == 3 && causes.contains("A selector matches nothing")
         });
         assert_has(&browser.text(".command"), &["kubectl label node node-1 disk=ssd"]);
         check_layout(browser, "overview");

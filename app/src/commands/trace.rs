@@ -2,7 +2,7 @@
 
 use clap::Args;
 use knarr_diagnosis::Connection;
-use knarr_diagnosis_core::HOST;
+use knarr_diagnosis_core::{HOST, edits_on_trace};
 use knarr_json_core::json;
 use knarr_process::fatal::Fatal;
 
@@ -58,8 +58,12 @@ pub(crate) async fn run(flags: TraceFlags) -> Result<(), Fatal> {
     if let Some(breakage) = breakage {
         tree["breakage"] = breakage.to_json();
         text = format!("{text}\n{breakage}");
-    } else if flags.since.is_some() && trace.as_ref().is_ok_and(|it| it.end().is_some()) {
-        text += "\nThe history does not record listening ports. Run knarr why for the Service.";
+    } else if let (Some(since), Ok(trace)) = (&flags.since, &trace) {
+        // The history records neither listening ports nor responses, so no edit can be blamed.
+        let since = knarr_os::clock::resolve_time_of_day(since);
+        let edits = cluster.ask(|snapshot| edits_on_trace(trace, &since, snapshot)).await?;
+        tree["changes"] = edits.to_json();
+        text = format!("{text}\n{edits}");
     }
 
     flags.question.output.print(&tree, text.trim_start())?;

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Args, ValueEnum};
@@ -55,6 +56,9 @@ pub(crate) struct DiagnosisFlags {
     /// Use the cluster as it was at a revision, a time, or a relative time such as -10m.
     #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
     at: Option<String>,
+    /// Time to wait for the logs or facts of a node [default: 3 for logs, otherwise 5].
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
+    timeout: Option<u64>,
     /// Output format.
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     pub(crate) output: Format,
@@ -138,6 +142,7 @@ impl DiagnosisFlags {
     /// The cluster at the chosen moment, and the default namespace.
     pub(crate) async fn connect(&self) -> Result<(Cluster, String), Fatal> {
         let (cluster, namespace) = self.cluster.connect()?;
+        let cluster = cluster.with_timeout(self.timeout.map(Duration::from_secs));
         let namespace = namespace.unwrap_or_else(|| "default".to_owned());
         match &self.at {
             Some(moment) => Ok((cluster.at(moment, &namespace).await?, namespace)),

@@ -1030,7 +1030,7 @@ spec:
 
 # case: CronJob left suspended after maintenance
 # ask: cronjob/backup -n b25
-# expect: suspend
+# expect: suspicion: && suspend
 ---
 apiVersion: v1
 kind: Namespace
@@ -1676,7 +1676,7 @@ spec:
 
 # case: minAvailable equals the replica count
 # ask: poddisruptionbudget/payments -n b36
-# expect: min ?-?available|(requires?|needs?|wants?) (all|2|two)|at least (2|two)
+# expect: suspicion: && min ?-?available|(requires?|needs?|wants?) (all|2|two)|at least (2|two)
 ---
 apiVersion: v1
 kind: Namespace

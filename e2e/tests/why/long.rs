@@ -39,7 +39,9 @@ impl<'a> Case<'a> {
         let matches = |pattern| {
             RegexBuilder::new(pattern).case_insensitive(true).build().unwrap().is_match(&answer)
         };
-        let is_named = !answer.contains(HEALTHY) && self.expect.split(" && ").all(matches);
+        let is_harmless = self.expect.starts_with("suspicion:");
+        let is_named =
+            answer.contains(HEALTHY) == is_harmless && self.expect.split(" && ").all(matches);
         let verdict = if is_named { "named" } else { "MISSED" };
         (is_named, format!("{verdict}: {} ({})\n{answer}", self.title, self.ask))
     }

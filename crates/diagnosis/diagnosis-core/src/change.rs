@@ -142,7 +142,9 @@ impl Change {
         };
         let place = optional("in", &self.namespace);
         let by = optional("by", &self.manager);
-        format!("{}{place} was {}{by}", self.object, self.verb)
+        let user =
+            if self.user.is_empty() { String::new() } else { format!(" (user {})", self.user) };
+        format!("{}{place} was {}{by}{user}", self.object, self.verb)
     }
 }
 
@@ -212,10 +214,10 @@ impl Revision {
     /// The JSON output.
     pub fn to_json(&self) -> Value {
         let changes = self.changes.iter().map(|change| {
-            let Change { object, namespace, verb, manager, lines, .. } = change;
+            let Change { object, namespace, verb, manager, user, lines, .. } = change;
             let diff: Vec<String> = lines.iter().map(ToString::to_string).collect();
             json!({"object": object, "namespace": namespace, "verb": verb, "manager": manager,
-                "diff": diff})
+                "user": user, "diff": diff})
         });
         let time = self.time.map(|time| time.to_string());
         json!({"revision": self.number, "time": time, "changes": changes.collect::<Vec<_>>()})

@@ -25,8 +25,12 @@ pub(crate) fn weigh(object: &Object<'_>, finding: Finding, cluster: &Snapshot) -
     let mut finding = without_intended(object, finding, cluster)?;
     let is_newly_deleted = object.is_deleting()
         && cluster.is_recent(object.text("/metadata/deletionTimestamp"), DELETION_MINUTES);
+    // Charts ship DaemonSets for hardware and systems that a cluster may not have.
+    let needs_no_daemon = object.kind == "daemonset"
+        && finding.has(&[Code::NodeLabelsMismatch])
+        && object.count("/status/desiredNumberScheduled") == 0;
 
-    if is_newly_deleted || is_harmless(object, &finding, cluster) {
+    if is_newly_deleted || needs_no_daemon || is_harmless(object, &finding, cluster) {
         demote(&mut finding);
     }
     Some(finding)
@@ -34,7 +38,7 @@ pub(crate) fn weigh(object: &Object<'_>, finding: Finding, cluster: &Snapshot) -
 
 fn demote(finding: &mut Finding) {
     if !finding.is_suspicion && finding.code.role() == Role::Symptom {
-        finding.causes.iter_mut().for_each(demote);
+        finding.causes.iter_mut().filter(|it| it.code != Code::Hint).for_each(demote);
     }
     finding.is_suspicion = true;
 }
@@ -101,11 +105,13 @@ pub(crate) fn without_intended(
     finding: Finding,
     cluster: &Snapshot,
 ) -> Option<Finding> {
-    let Some(list) = object.at("/metadata/annotations")[INTENDED].as_str() else {
+    let places = ["/metadata/annotations", "/spec/template/metadata/annotations"];
+    let lists = places.into_iter().filter_map(|at| object.at(at)[INTENDED].as_str());
+    let names: Vec<&str> = lists.flat_map(|list| list.split(',')).map(str::trim).collect();
+    if names.is_empty() {
         return Some(finding);
-    };
+    }
 
-    let names: Vec<&str> = list.split(',').map(str::trim).collect();
     if let Some(name) = names.iter().find(|name| CODES.iter().all(|(code, ..)| code != *name)) {
         cluster.note_unchecked(format!("{INTENDED} of {}: {name:?} is not a code", object.id()));
     }

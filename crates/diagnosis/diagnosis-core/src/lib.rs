@@ -30,6 +30,7 @@ mod denied;
 mod dependencies;
 mod devices;
 mod disruption;
+mod edits;
 mod error;
 mod events;
 mod facts;
@@ -91,6 +92,7 @@ pub use change::{Change, Line, Revision, redacted, to_yaml};
 pub use code::{CODES, Code, Role};
 pub use connection::connection;
 pub use denied::denied;
+pub use edits::edits_on_trace;
 pub use error::DiagnosisError;
 pub use events::time as event_time;
 pub use finding::{Finding, Reference, quoted, split_remedy, visible};
@@ -205,6 +207,11 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
     cluster.take_refusals();
     cluster.missing_facts.take();
 
+    if cluster.peek(&target.path) == Some(&Answer::Absent) {
+        let deletion = edits::deletion(target, cluster).unwrap_or_default();
+        return Err((target.absent(cluster) + &deletion).into());
+    }
+
     let mut diagnosis = problem(target, cluster)?;
     let tree = cluster.try_read(&target.path).unwrap_or(&knarr_json_core::Value::Null);
     let object = Object::new(&target.kind, tree);
@@ -244,7 +251,10 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
     }
     unchecked.extend(unchecked_facts);
     unchecked.extend(cluster.take_refusals());
-    Ok(Finding { unchecked, is_healthy: true, ..finding })
+
+    let recent = edits::before_moment(target, cluster);
+    unchecked.extend(recent.unchecked);
+    Ok(Finding { unchecked, is_healthy: true, ..finding }.because(recent.causes))
 }
 
 /// As [`why`]; `None` if the object has neither a known problem nor a suspected one.
@@ -313,7 +323,9 @@ fn explain_unknown_kind(object: &Object<'_>, cluster: &Snapshot) -> Option<Findi
 
 fn explain_conditions(resource: &str, object: &Object<'_>) -> Option<Finding> {
     // A Pod that has completed is not Ready, and most conditions of a healthy Node are false.
-    if matches!(resource, "pods" | "nodes") {
+    // A claim is Pending until its first use.
+    let is_pending_claim = resource == CLAIMS.plural && object.text("/status/phase") == "Pending";
+    if matches!(resource, "pods" | "nodes") || is_pending_claim {
         return None;
     }
     object.finding(Code::NotReady, "is not ready").because(conditions::unmet(object)).if_caused()

@@ -42,7 +42,7 @@ pub(crate) fn problems_where(
     let mut problems = Vec::new();
     for (resource, kind, path) in custom.chain(built_in) {
         let objects = first_page(&path, cluster).map(|tree| Object::new(kind, tree));
-        let wanted = objects.filter(|it| is_wanted(it)).take(MAX_DIAGNOSED);
+        let wanted = objects.filter(is_wanted).take(MAX_DIAGNOSED);
         let room = MAX_PROBLEMS - problems.len();
         problems.extend(wanted.filter_map(|it| problem(&resource, &it, cluster)).take(room));
     }

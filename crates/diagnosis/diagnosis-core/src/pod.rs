@@ -34,7 +34,12 @@ pub(crate) fn is_active(pod: &Object<'_>) -> bool {
 
 /// The problem of a Pod. Its objects are the Pod, and its controller if it has one.
 pub(crate) fn explain(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let mut finding = intent::without_intended(pod, problem(pod, cluster)?, cluster)?;
+    let mut finding = problem(pod, cluster)?;
+    // The finding of an unready Pod stays, as the cause of its owner's missing replica.
+    if is_ready(pod) {
+        finding = intent::without_intended(pod, finding, cluster)?;
+    }
+
     let [kind, name] = ["/kind", "/name"].map(|at| text(pod.controller(), at));
     let owner =
         (!name.is_empty()).then(|| Reference::new(&kind.to_lowercase(), pod.namespace(), name));

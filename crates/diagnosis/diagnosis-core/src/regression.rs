@@ -2,7 +2,7 @@
 //! [`suspects`] for edits, and diagnoses the object before each.
 
 use alloc::format;
-use alloc::string::ToString;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_json_core::{Value, json};
@@ -187,6 +187,8 @@ pub struct Edit {
     pub old: Value,
     /// The object after it; null if it was deleted.
     pub new: Value,
+    /// As [`Change::user`].
+    pub user: String,
 }
 
 impl Edit {
@@ -195,7 +197,7 @@ impl Edit {
         let object = if self.new.is_null() { &self.old } else { &self.new };
         let kind = text(object, "/kind");
         let lines = Change::new(kind, &configuration(&self.old), &configuration(&self.new)).lines;
-        Change { lines, ..Change::new(kind, &self.old, &self.new) }
+        Change { lines, user: self.user.clone(), ..Change::new(kind, &self.old, &self.new) }
     }
 
     /// Adds it to a finding. `is_proven` says that the problem began with it.

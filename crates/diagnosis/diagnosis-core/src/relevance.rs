@@ -115,6 +115,12 @@ fn rests_on(cause: &Finding, kind: &str, field: &ChangedField<'_>) -> bool {
         return cause.objects.iter().any(|missing| *field.new == missing.name.as_str());
     }
     match (field.path.as_slice(), basis(cause.code)) {
+        // The keys of a ConfigMap or Secret are not field names.
+        (["data" | "binaryData", key], Some(names)) => {
+            names.contains(&"data")
+                || (cause.code == Code::RegistryDenied && *key == ".dockerconfigjson")
+        }
+        (["data" | "binaryData", _], None) => true,
         // Only a qualified key is distinct enough to be recognized in a message.
         ([.., "annotations", key], _) => key.split_once('/').is_some_and(|(_, name)| {
             mentions(key) || (cause.code == Code::InvalidAnnotation && mentions(name))

@@ -31,7 +31,7 @@ pub const LOOKUP: &str = "dns:";
 
 /// The prefix of a pseudo-path that requests the container log at the API path after it. The
 /// answer is a string. Only a snapshot [`with_nodes`](Snapshot::with_nodes) or
-/// [`with_logs_at`](Snapshot::with_logs_at) asks for it.
+/// one [`at_moment`](Snapshot::at_moment) asks for it.
 pub const LOG: &str = "log:";
 
 /// The prefix of a pseudo-path that requests the facts of a Pod, or the metrics of a node, at the
@@ -98,7 +98,9 @@ pub struct Snapshot {
     is_nested: Cell<bool>,
     /// The objects that are being explained, each for the one before it.
     chain: RefCell<Vec<Reference>>,
-    /// The past moment from which the Pods are that are being explained.
+    /// The past moment that it shows.
+    pub(crate) moment: Option<String>,
+    /// The past moment at which logs are read: its own, or that of a deleted Pod.
     pub(crate) log_moment: RefCell<Option<String>>,
     catalog: OnceCell<Catalog>,
 }
@@ -116,11 +118,10 @@ impl Snapshot {
         Self { has_nodes: true, ..self }
     }
 
-    /// Lets findings use the logs of the Pods of a past moment; the caller must answer [`LOG`]
-    /// paths.
+    /// Names the past moment that it shows; the caller must answer [`LOG`] paths.
     #[must_use]
-    pub fn with_logs_at(self, moment: &str) -> Self {
-        Self { log_moment: RefCell::new(Some(moment.into())), ..self }
+    pub fn at_moment(self, moment: &str) -> Self {
+        Self { moment: Some(moment.into()), log_moment: RefCell::new(Some(moment.into())), ..self }
     }
 
     /// Runs `explain` with another moment for logs.

@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
 use knarr_json_core::Value;
+use knarr_pod_api_core::kept_volumes::is_kept;
 use knarr_pod_api_core::placement::NodeSelectorTerm;
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER, NO_PROVISIONER, PersistentVolume, PersistentVolumeClaim, SELECTED_NODE,
@@ -279,7 +280,7 @@ pub(crate) fn volume(volume: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     let namespace = volume.text("/spec/claimRef/namespace");
     let name = volume.text("/spec/claimRef/name");
     let phase_problem = match volume.text("/status/phase") {
-        "Released" => {
+        "Released" if !is_kept(volume.tree) => {
             let message =
                 format!("it is Released: claimRef names the deleted claim {namespace}/{name}");
             let finding = Finding::new(Code::VolumeReleased, message)
@@ -300,6 +301,10 @@ pub(crate) fn volume(volume: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
 }
 
 fn release(volume: &Object<'_>) -> String {
+    if is_kept(volume.tree) {
+        return "it is kept for its deleted claim, which `knarr undo` brings back".into();
+    }
+
     let patch = volume.kubectl("patch") + r#" -p '{"spec":{"claimRef":null}}'"#;
     format!("to offer it, with its data, to any new claim: {patch}")
 }

@@ -9,16 +9,20 @@
 //! log is its annotation `log`, and its facts are its field `facts`; if that is `false`, its node
 //! reports none. The field `before` of an object is its past version. `survey` takes the arguments
 //! of `why` for several objects, and `json` prints the JSON output of `why`.
+//!
+//! After `past`, the question is about revision 9, and `edits FROM TO` lists the edits on a trace.
+//! An object with the field `deleted` exists only under `/at/`, and its field `edits` is its
+//! timeline. With `unreadable`, its list fails with that message. A Node's `usage` is its metrics.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use knarr_api_core::json::text;
+use knarr_api_core::json::{items, text};
 use knarr_api_core::{Catalog, LabelSelector};
 use knarr_diagnosis_core::DiagnosisError;
 use knarr_diagnosis_core::{
     Answer, FACTS, LOG, LOOKUP, Limits, Projection, Selection, Snapshot, Target, connection,
-    denied, store_keys, trace, why,
+    denied, edits_on_trace, store_keys, trace, why,
 };
 use knarr_gostd_core::percent;
 use knarr_json_core::{Value, json};
@@ -32,6 +36,9 @@ const NOW: &str = "2027-01-01T00:00:00Z";
 #[derive(Clone)]
 pub(crate) struct Server {
     objects: BTreeMap<String, Value>,
+    /// Also has the deleted objects.
+    history: BTreeMap<String, Value>,
+    is_past: bool,
     is_tenant: bool,
     is_large: bool,
 }
@@ -42,8 +49,11 @@ impl Server {
         let objects = documents.map(|text| serde_saphyr::from_str::<Value>(text).unwrap());
         let mut objects: Vec<Value> = objects.collect();
         objects.extend(peers(&objects));
-        let objects = objects.into_iter().map(|object| (path(&object), object)).collect();
-        Self { objects, is_tenant: false, is_large: false }
+
+        let history: BTreeMap<_, _> = objects.into_iter().map(|it| (path(&it), it)).collect();
+        let mut objects = history.clone();
+        objects.retain(|_, it| it["deleted"].is_null());
+        Self { objects, history, is_past: false, is_tenant: false, is_large: false }
     }
 
     fn answer(&self, path: &str) -> Answer {
@@ -63,9 +73,12 @@ impl Server {
                 facts => Answer::Found(facts.cloned().unwrap_or(json!({}))),
             };
         }
-        if let Some((_, path)) = path.strip_prefix("/at/").and_then(|it| it.split_once('/')) {
-            let before = self.objects[&format!("/{path}")].get("before");
-            return before.cloned().map_or(Answer::Absent, Answer::Found);
+        if let Some((_, name)) = path.split_once("/metrics.k8s.io/v1beta1/nodes/") {
+            let node = self.objects.get(&format!("/api/v1/nodes/{name}"));
+            return node.cloned().map_or(Answer::Absent, Answer::Found);
+        }
+        if let Some(answer) = self.history_answer(path) {
+            return answer;
         }
 
         let route = percent::decode(path.split('?').next().unwrap());
@@ -106,7 +119,41 @@ impl Server {
                 && matches(object, query)
         };
         let items: Vec<_> = self.objects.iter().filter(fits).map(|(_, object)| object).collect();
-        Answer::Found(json!({"items": items}))
+        match items.iter().find_map(|it| it["unreadable"].as_str()) {
+            Some(message) => Answer::Refused(DiagnosisError::Request(message.into())),
+            None => Answer::Found(json!({"items": items})),
+        }
+    }
+
+    fn history_answer(&self, path: &str) -> Option<Answer> {
+        if let Some(query) = path.strip_prefix("/history/timeline?") {
+            return Some(Answer::Found(json!({"entries": self.edits(query), "warnings": []})));
+        }
+
+        let (prefix, rest) = path.split_once("/at/")?;
+        let path = &rest[rest.find('/')?..];
+        if let Some(object) = self.history.get(path) {
+            return Some(object.get("before").cloned().map_or(Answer::Absent, Answer::Found));
+        }
+        let past = Self { objects: self.history.clone(), ..self.clone() };
+        Some(past.whole_answer(&format!("{prefix}{path}")))
+    }
+
+    fn edits(&self, query: &str) -> Vec<Value> {
+        let mut entries = Vec::new();
+        for object in self.history.values() {
+            let name = text(object, "/metadata/name");
+            let is_selected = query.starts_with(&format!("resource={}", plural(object)))
+                && query.contains(&format!("&name={name}&"));
+
+            for mut entry in items(object, "/edits").filter(|_| is_selected).cloned() {
+                entry["object"] = json!({"apiVersion": object["apiVersion"], "kind": object["kind"],
+                    "plural": plural(object), "name": name,
+                    "namespace": text(object, "/metadata/namespace")});
+                entries.push(entry);
+            }
+        }
+        entries
     }
 
     /// Discovery documents for the custom objects.
@@ -126,15 +173,16 @@ impl Server {
             let short = text(it, "/kind")[..3].to_lowercase();
             let namespaced = it["metadata"]["namespace"].is_string();
             json!({"name": plural(it), "kind": it["kind"], "shortNames": [short],
-                "namespaced": namespaced})
+                "verbs": ["list", "watch"], "namespaced": namespaced})
         });
         let resources: Vec<Value> = resources.collect();
         (!resources.is_empty()).then(|| json!({"resources": resources}))
     }
 
     /// Repeats a diagnosis, fetching the missing paths, until it is complete.
-    fn ask<T>(&self, question: impl Fn(&Snapshot) -> T) -> T {
-        let mut known = Snapshot::new(NOW.parse().unwrap()).with_nodes();
+    pub(crate) fn ask<T>(&self, question: impl Fn(&Snapshot) -> T) -> T {
+        let known = Snapshot::new(NOW.parse().unwrap());
+        let mut known = if self.is_past { known.at_moment("9") } else { known.with_nodes() };
         loop {
             let answer = question(&known);
             let missing = known.take_missing();
@@ -171,6 +219,12 @@ impl Server {
         match verb {
             "tenant" => Self { is_tenant: true, ..self.clone() }.reply(rest),
             "large" => Self { is_large: true, ..self.clone() }.reply(rest),
+            "past" => Self { is_past: true, ..self.clone() }.reply(rest),
+            "edits" => {
+                let (from, to) = rest.split_once(' ').unwrap_or((rest, ""));
+                let path = self.ask(|snapshot| trace(from, to, "default", snapshot)).unwrap();
+                self.ask(|snapshot| edits_on_trace(&path, "1", snapshot)).to_string()
+            }
             "store" => self.store(rest),
             "survey" => self.survey(rest),
             "denied" => {
@@ -256,6 +310,7 @@ fn matches(object: &Value, query: &str) -> bool {
             ("labelSelector", _) => {
                 LabelSelector::parse(&selector).unwrap().matches(&object["metadata"]["labels"])
             }
+            (_, Some(("spec.unschedulable", _))) => object["spec"]["unschedulable"] == true,
             (_, Some((field, value))) => {
                 text(object, &format!("/{}", field.replace('.', "/"))) == value
             }

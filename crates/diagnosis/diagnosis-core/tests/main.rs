@@ -6,4 +6,5 @@ mod codes;
 mod golden;
 mod hostile;
 mod projection;
+mod relevance;
 mod timeline;

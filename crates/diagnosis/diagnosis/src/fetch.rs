@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use knarr_api_core::json::text;
 use knarr_api_core::{Status, encoded};
 use knarr_diagnosis_core::DiagnosisError;
-use knarr_diagnosis_core::{Answer, FACTS, LOG, LOOKUP, Projection, TABLE};
+use knarr_diagnosis_core::{Answer, FACTS, LOG, LOOKUP, METADATA, Projection, TABLE};
 use knarr_json_core::Value;
 use tokio::time::error::Elapsed;
 
@@ -19,6 +19,8 @@ use crate::{Cluster, Error};
 
 const JSON: &str = "application/json";
 const AS_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
+const AS_METADATA: &str =
+    "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io,application/json";
 /// How long to wait for the end of a container's log.
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the facts of a Pod.
@@ -43,17 +45,21 @@ impl Cluster {
         }
         if let Some(path) = path.strip_prefix(LOG) {
             // An unreachable node must not hold up the rest of the diagnosis.
-            return Ok(tokio::time::timeout(LOG_TIMEOUT, self.log(path))
-                .await
-                .unwrap_or_else(late));
+            let timeout = self.timeout.unwrap_or(LOG_TIMEOUT);
+            return Ok(tokio::time::timeout(timeout, self.log(path)).await.unwrap_or_else(late));
         }
         if let Some(path) = path.strip_prefix(FACTS) {
-            return Ok(tokio::time::timeout(FACTS_TIMEOUT, self.facts(path))
-                .await
-                .unwrap_or_else(late));
+            let timeout = self.timeout.unwrap_or(FACTS_TIMEOUT);
+            return Ok(tokio::time::timeout(timeout, self.facts(path)).await.unwrap_or_else(late));
         }
 
-        let accept = if path.starts_with(TABLE) { AS_TABLE } else { JSON };
+        let accept = if path.starts_with(TABLE) {
+            AS_TABLE
+        } else if path.starts_with(METADATA) {
+            AS_METADATA
+        } else {
+            JSON
+        };
         let (projection, path) = Projection::of(path);
         let moment = if path.starts_with("/api") { self.moment.as_ref() } else { None };
         let target = moment.map_or(path.into(), |it| format!("/at/{}{path}", encoded(&it.at)));
@@ -162,7 +168,8 @@ impl Cluster {
 }
 
 fn late(_: Elapsed) -> Answer {
-    Answer::Refused(DiagnosisError::Request("the node did not answer in time".into()))
+    let message = "the node did not answer in time (knarr why --timeout waits longer)";
+    Answer::Refused(DiagnosisError::Request(message.into()))
 }
 
 /// Resolves a name on this machine. A node's resolver may give another result.

@@ -8,6 +8,7 @@ use knarr_diagnosis_core::{
     Bisection, Breakage, Change, Outcome, Revision, Snapshot, Trace, changes, owner_revision,
     suspects, trace,
 };
+use knarr_history_core::Scope;
 use knarr_json_core::Value;
 
 use crate::{Cluster, Error, Moment};
@@ -102,7 +103,9 @@ impl Cluster {
         let present = Self { moment: None, ..self.clone() }.ask(&question).await?;
         let remedy =
             if present.is_ok() { "; that has changed since, so try a later --at" } else { "" };
-        Ok(Err(error.with_message(format!("at {moment}: {error}{remedy}"))))
+        let message = error.message();
+        let (headline, details) = message.split_at(message.find('\n').unwrap_or(message.len()));
+        Ok(Err(error.with_message(format!("at {moment}: {headline}{remedy}{details}"))))
     }
 
     /// Checks that the server has a history. Other servers answer 404 under `/at/`, which would
@@ -320,6 +323,9 @@ impl Cluster {
             Err(Error::Gone(_)) => (Vec::new(), None),
             Err(error) => return Err(error),
         };
-        Ok((Revision { number, time, changes }, owner))
+
+        let mut revision = Revision { number, time, changes };
+        self.add_users(Scope::default(), std::slice::from_mut(&mut revision)).await?;
+        Ok((revision, owner))
     }
 }

@@ -6,6 +6,7 @@ mod regression;
 mod timeline;
 
 use std::fmt;
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use http_body_util::BodyExt as _;
@@ -80,12 +81,19 @@ pub struct Cluster {
     server: String,
     moment: Option<Moment>,
     max_items: Option<usize>,
+    timeout: Option<Duration>,
 }
 
 impl Cluster {
     /// The present state of the cluster. `server` is its URL, for messages.
     pub fn new(client: Client, server: String) -> Self {
-        Self { client, server, moment: None, max_items: None }
+        Self { client, server, moment: None, max_items: None, timeout: None }
+    }
+
+    /// Sets how long to wait for a node's response, and for the search of the history.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Option<Duration>) -> Self {
+        Self { timeout, ..self }
     }
 
     /// Treats an unpaged list of more than `count` objects as refused, instead of reading it.
@@ -123,7 +131,8 @@ impl Cluster {
         question: impl Fn(&Snapshot) -> T,
     ) -> Result<(T, Snapshot), Error> {
         let mut snapshot = match &self.moment {
-            Some(moment) => Snapshot::new(moment.time.unwrap_or_else(knarr_os::clock::now)),
+            Some(moment) => Snapshot::new(moment.time.unwrap_or_else(knarr_os::clock::now))
+                .at_moment(&moment.at),
             None => Snapshot::new(knarr_os::clock::now()).with_nodes(),
         };
 

@@ -8,13 +8,14 @@ use knarr_api_core::json::text;
 use knarr_diagnosis_core::{
     Bisection, Edit, Finding, Outcome, Revision, Target, configuration, suspects, works,
 };
+use knarr_history_core::TimelineQuery;
 use knarr_json_core::Value;
 
 use crate::history::{refused, version};
 use crate::{Cluster, Error};
 
 /// The number of edits that are tried, the newest first.
-const MAX_EDITS: usize = 6;
+const MAX_EDITS: usize = 12;
 /// The time limit of the search. Reads of an old past are slow.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// An edit this soon after the object's creation counts as part of its installation.
@@ -25,7 +26,8 @@ const EFFECT: SignedDuration = SignedDuration::from_mins(2);
 impl Cluster {
     /// Adds to the problem of an object the edit before which it had none, if the history has it.
     pub async fn add_last_change(&self, target: &Target, namespace: &str, finding: &mut Finding) {
-        let why = match tokio::time::timeout(TIMEOUT, self.last_change(target, namespace, finding))
+        let timeout = self.timeout.unwrap_or(TIMEOUT);
+        let why = match tokio::time::timeout(timeout, self.last_change(target, namespace, finding))
             .await
         {
             Ok(Ok(Some((edit, edited, is_proven)))) => {
@@ -33,7 +35,7 @@ impl Cluster {
             }
             Ok(Ok(None) | Err(Error::NoHistory | Error::Gone(_))) => return,
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("the search took more than {} s", TIMEOUT.as_secs()),
+            Err(_) => format!("the search took more than {} s", timeout.as_secs()),
         };
         finding.unchecked.push(format!("the change after which it stopped working: {why}"));
     }
@@ -51,17 +53,12 @@ impl Cluster {
         let created: Option<Timestamp> = text(&object, "/metadata/creationTimestamp").parse().ok();
 
         let objects = self.ask(|snapshot| suspects(finding, snapshot)).await?;
-        let mut edits =
-            try_join_all(objects.iter().map(|it| self.last_edit(&it.path, newest))).await?;
+        let searches: Vec<_> = objects.iter().map(|it| self.last_edit(&it.path, newest)).collect();
+        let mut edits = try_join_all(searches).await?;
 
-        // Goes back through the edits, newest first, until the target worked before one.
+        // Goes back through the edits, newest first, until the target worked before a relevant one.
         for _ in 0..MAX_EDITS {
-            let candidates =
-                edits.iter().enumerate().filter_map(|(index, it)| Some((index, it.clone()?)));
-            let Some((index, edit)) = candidates.max_by_key(|(_, edit)| edit.revision.number)
-            else {
-                break;
-            };
+            let Some((index, mut edit)) = newest_edit(&edits) else { break };
 
             let Revision { number, time, .. } = edit.revision;
             let (Some(time), Some(created)) = (time, created) else { break };
@@ -69,15 +66,26 @@ impl Cluster {
                 break;
             }
 
-            if self.works_at(target, &(number - 1).to_string(), namespace).await? {
-                // The past has no logs or facts, so a problem that only they show cannot be dated.
+            if edit.touches(finding)
+                && self.works_at(target, &(number - 1).to_string(), namespace).await?
+            {
+                // The past has no node facts, so a problem that only they show cannot be dated.
                 let check_at = self.moment_of_effect(time, newest);
                 let is_proven = !self.works_at(target, &check_at, namespace).await?;
+                edit.user = self.author(&objects[index], number).await?.unwrap_or_default();
                 return Ok(Some((edit, objects[index].clone(), is_proven)));
             }
             edits[index] = self.last_edit(&objects[index].path, number - 1).await?;
         }
         Ok(None)
+    }
+
+    /// The user who wrote a revision of an object, if the server has recorded one.
+    async fn author(&self, object: &Target, revision: u64) -> Result<Option<String>, Error> {
+        match self.timeline(&TimelineQuery::of_revision(object.scope(), revision)).await {
+            Err(Error::Refused(_) | Error::Gone(_)) => Ok(None),
+            timeline => Ok(timeline?.entries.first().and_then(|entry| entry.author())),
+        }
     }
 
     /// The time by which an edit has taken effect, or the `newest` revision if that is yet to come.
@@ -140,6 +148,16 @@ impl Cluster {
         };
         let time =
             self.get(&format!("/at/{number}{existing}")).await?.ok().and_then(|(_, time)| time);
-        Ok(Some(Edit { revision: Revision { number, time, changes: Vec::new() }, old, new }))
+        Ok(Some(Edit {
+            revision: Revision { number, time, changes: Vec::new() },
+            old,
+            new,
+            user: String::new(),
+        }))
     }
+}
+
+fn newest_edit(edits: &[Option<Edit>]) -> Option<(usize, Edit)> {
+    let candidates = edits.iter().enumerate().filter_map(|(index, it)| Some((index, it.clone()?)));
+    candidates.max_by_key(|(_, edit)| edit.revision.number)
 }

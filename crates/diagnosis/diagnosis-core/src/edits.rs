@@ -1,0 +1,114 @@
+//! Reads the timeline for the deletion of an object, and for the edits along a request's path.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+use jiff::SignedDuration;
+use knarr_history_core::{Entry, NOT_SERVED, Show, Timeline, TimelineQuery, Verb};
+use knarr_json_core::from_value;
+
+use crate::timeline::{arguments, sentence, undo_command};
+use crate::{
+    Answer, Code, Finding, NAMESPACES, Reference, Snapshot, Target, Trace, regression, visible,
+};
+
+const MAX_EDITS: usize = 5;
+/// How far before a past moment edits are listed.
+const LOOKBACK: SignedDuration = SignedDuration::from_hours(1);
+
+/// The newest entries of an object, up to the moment of the snapshot.
+fn entries(
+    target: &Target,
+    query: TimelineQuery,
+    cluster: &Snapshot,
+) -> Result<Vec<Entry>, String> {
+    let until = cluster.moment.clone().unwrap_or_default();
+    let query = TimelineQuery { scope: target.scope(), until, ..query };
+
+    match cluster.peek(&query.path()) {
+        None => Ok(Vec::new()),
+        Some(Answer::Absent) => Err(NOT_SERVED.into()),
+        Some(Answer::Refused(error)) => Err(error.to_string()),
+        Some(Answer::Found(tree)) => {
+            let timeline: Timeline = from_value(tree.clone()).map_err(|error| error.to_string())?;
+            Ok(timeline.entries)
+        }
+    }
+}
+
+fn dated_sentence(entry: &Entry) -> String {
+    let time = entry.time.as_ref().map(|time| format!(" at {time}")).unwrap_or_default();
+    visible(&(sentence(entry) + &time))
+}
+
+/// Lines on who deleted an object, and how to see it or bring it back; `None` if that is unknown.
+pub(crate) fn deletion(target: &Target, cluster: &Snapshot) -> Option<String> {
+    let query = TimelineQuery { show: Show::Undoable, limit: 1, ..TimelineQuery::default() };
+    let newest = entries(target, query, cluster).ok()?.into_iter().next();
+    let entry = newest.filter(|it| it.verb == Verb::Deleted)?;
+
+    let before = entry.revision.saturating_sub(1);
+    let mut lines = Vec::from([
+        dated_sentence(&entry),
+        format!("to see it as it was: knarr why {} --at {before}", arguments(&entry.object)),
+    ]);
+
+    // What a controller has deleted comes back with its namespace or owner, and a Pod is replaced.
+    let namespace = target.namespace();
+    let key = knarr_api_core::ObjectKey::new("", namespace);
+    if !namespace.is_empty() && cluster.is_absent(NAMESPACES, &key) {
+        lines.push(format!("its namespace is gone too: knarr why namespace/{namespace}"));
+    } else if !entry.by_controller && target.kind != "pod" {
+        lines.extend(undo_command(&entry).map(|command| format!("to bring it back: {command}")));
+    }
+    Some(lines.iter().flat_map(|line| ["\n  ", line.as_str()]).collect())
+}
+
+/// The edits of the hour before a past moment. The past has no node facts to prove a problem.
+pub(crate) fn before_moment(target: &Target, cluster: &Snapshot) -> Finding {
+    match cluster.now.checked_sub(LOOKBACK) {
+        Ok(since) if cluster.moment.is_some() => {
+            on_path(&[target.reference()], &since.to_string(), cluster)
+        }
+        _ => Finding::default(),
+    }
+}
+
+/// The edits, since a moment, of the objects that a connection passes through.
+pub fn edits_on_trace(trace: &Trace, since: &str, cluster: &Snapshot) -> Finding {
+    let findings = trace.steps.iter().flat_map(|step| step.finding.flattened());
+    let mut objects: Vec<Reference> = findings.flat_map(|it| it.objects.clone()).collect();
+    objects.retain(|it| it.kind != "node");
+    objects.dedup();
+    on_path(&objects, since, cluster)
+}
+
+fn on_path(start: &[Reference], since: &str, cluster: &Snapshot) -> Finding {
+    let mut edits = Vec::new();
+    let mut unchecked = Vec::new();
+    for target in regression::on_path(start, cluster) {
+        let query =
+            TimelineQuery { since: since.into(), limit: MAX_EDITS, ..TimelineQuery::default() };
+        match entries(&target, query, cluster) {
+            Ok(found) => edits.extend(found.into_iter().map(|entry| (entry, target.reference()))),
+            Err(error) => unchecked.push(format!("recent edits: {error}")),
+        }
+    }
+    unchecked.dedup();
+
+    edits.retain(|(entry, _)| entry.verb != Verb::Created);
+    edits.sort_by_key(|(entry, _)| Reverse(entry.revision));
+    let summary = match edits.is_empty() {
+        true => "No edit was found on this path",
+        false => "The latest edits on this path, which may be unrelated",
+    };
+
+    let listed = edits.into_iter().take(MAX_EDITS).map(|(entry, object)| {
+        let message = format!("recent edit: {}", dated_sentence(&entry));
+        let fields = entry.changes.into_iter().map(Finding::detail);
+        Finding::new(Code::RecentChange, message).about(object).because(fields)
+    });
+    Finding { unchecked, ..Finding::detail(summary) }.because(listed)
+}

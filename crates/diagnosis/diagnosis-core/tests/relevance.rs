@@ -1,0 +1,70 @@
+//! Which edits may be blamed for a finding.
+
+use knarr_diagnosis_core::{Code, Edit, Finding, Revision, Target, configuration, suspects, why};
+use knarr_json_core::{Value, json};
+
+use crate::golden::Server;
+
+fn edit(old: Value, new: Value) -> Edit {
+    let revision = Revision { number: 7, time: None, changes: Vec::new() };
+    Edit { revision, old, new, user: "jane".into() }
+}
+
+/// An edit that sets one field.
+fn setting(kind: &str, path: &[&str]) -> Edit {
+    let old = json!({"kind": kind, "metadata": {"name": "a"}});
+    let mut new = old.clone();
+    *path.iter().fold(&mut new, |tree, key| &mut tree[*key]) = "x".into();
+    edit(old, new)
+}
+
+#[test]
+fn edit_is_blamed_only_if_the_cause_rests_on_its_field() {
+    let cases: [(Code, &str, &[&str], bool); 9] = [
+        (Code::ContainerExited, "Pod", &["metadata", "annotations", "note"], false),
+        (Code::ContainerExited, "Deployment", &["spec", "replicas"], false),
+        (Code::ContainerExited, "Pod", &["spec", "containers", "image"], true),
+        (Code::ContainerExited, "ConfigMap", &["data", "replicas"], true),
+        (Code::ImageNotFound, "ConfigMap", &["data", "image"], false),
+        (Code::NodeUnreachable, "Node", &["spec", "taints"], false),
+        (Code::UntoleratedTaint, "Node", &["spec", "taints"], true),
+        (Code::SelectorMatchesNothing, "Service", &["spec", "selector", "app"], true),
+        (Code::SelectorMatchesNothing, "Service", &["metadata", "labels", "app"], false),
+    ];
+
+    for (code, kind, path, expected) in cases {
+        let finding = Finding { code, ..Finding::default() };
+        assert_eq!(setting(kind, path).touches(&finding), expected, "{code:?} {path:?}");
+    }
+}
+
+#[test]
+fn bookkeeping_is_not_configuration() {
+    for key in ["local-path.knarr.io/available", "autoscaling.knarr.io/history"] {
+        let Edit { old, new, .. } = setting("Any", &["metadata", "annotations", key]);
+        assert_eq!(configuration(&old), configuration(&new));
+    }
+}
+
+#[test]
+fn deletion_of_a_volumes_node_is_blamed_with_its_user() {
+    let node = |name: &str| {
+        json!({"apiVersion": "v1", "kind": "Node",
+            "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}}})
+    };
+    let host = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["gone"]});
+    let affinity = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [host]}]}});
+    let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"},
+        "spec": {"nodeAffinity": affinity}});
+    let server = Server::new(&format!("{}\n---\n{volume}", node("other")));
+
+    let mut finding = server.ask(|it| why(&Target::find("pv", "", "v", it).unwrap(), it)).unwrap();
+    let candidates = server.ask(|it| suspects(&finding, it));
+    let target = candidates.iter().find(|it| it.name == "gone").unwrap();
+    let deletion = edit(node("gone"), Value::Null);
+    assert!(deletion.touches(&finding));
+    assert!(!edit(Value::Null, node("other")).touches(&finding));
+
+    deletion.add_to(&mut finding, target, true);
+    assert!(finding.to_string().contains("node/gone was deleted (user jane)"), "{finding}");
+}
