@@ -1,6 +1,7 @@
 //! The overview's list of causes: unhealthy objects, grouped by the code of their finding.
 
 use alloc::format;
+use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::items;
@@ -10,9 +11,9 @@ use maud::{Markup, html};
 
 use crate::Location;
 use crate::problem::Problem;
-use crate::widgets::{State, counted, notice, reasons};
+use crate::widgets::{State, ago, counted, notice, reasons};
 
-const LIMITS: Limits = Limits { listed: 500, explained: 25 };
+pub(crate) const LIMITS: Limits = Limits { listed: 500, explained: 25 };
 const MAX_LINKS: usize = 4;
 
 pub(crate) fn is_ready(object: &Value) -> bool {
@@ -35,7 +36,7 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
             (notice(state, title, &checked))
         } @else {
             p.figure { (survey.total()) }
-            ul.rows { @for it in &groups { (group(it, at)) } }
+            ul.rows { @for it in &groups { (group(it, at, cluster)) } }
         }
         (unchecked(&survey, at))
     })
@@ -58,7 +59,7 @@ fn unchecked(survey: &Survey, at: &Location) -> Markup {
     }
 }
 
-fn group(group: &Group<'_>, at: &Location) -> Markup {
+fn group(group: &Group<'_>, at: &Location, cluster: &Snapshot) -> Markup {
     let (state, kind) = match group.is_suspicion {
         true => (State::Warning, "suspicion"),
         false => (State::Bad, "cause"),
@@ -66,6 +67,7 @@ fn group(group: &Group<'_>, at: &Location) -> Markup {
     let first = &group.cases[0].sorted()[0].object;
     let others = group.size() - 1;
     let is_one_namespace = group.cases.iter().all(|it| it.namespace() == first.namespace);
+    let since = group.cases.iter().filter_map(|it| it.since).min();
 
     html! {
         li.cause {
@@ -73,10 +75,15 @@ fn group(group: &Group<'_>, at: &Location) -> Markup {
                 summary.line {
                     (state.icon())
                     h3 { @if group.is_suspicion { "Suspicion: " } (group.code.title()) }
-                    span.muted { (first) @if others > 0 { " and " (others) " more" } }
+                    span.muted {
+                        (first) @if others > 0 { " and " (others) " more" }
+                        @if let Some(since) = since {
+                            " · since " (ago(&since.to_string(), cluster.now()))
+                        }
+                    }
                     @if is_one_namespace { (tag(&first.namespace)) }
                 }
-                div.body { @for it in &group.cases { (case(it, is_one_namespace, at)) } }
+                div.body { @for it in &group.cases { (case(it, is_one_namespace, at, cluster)) } }
             }
         }
     }
@@ -86,7 +93,7 @@ fn tag(namespace: &str) -> Markup {
     html! { @if !namespace.is_empty() { span.tag.end { (namespace) } } }
 }
 
-fn case(case: &Case, is_one_namespace: bool, at: &Location) -> Markup {
+fn case(case: &Case, is_one_namespace: bool, at: &Location, cluster: &Snapshot) -> Markup {
     let mut shown = case.sorted();
     // Keep a link to a Pod, for its logs.
     if let Some(index) = shown.iter().position(|it| it.object.kind == "pod")
@@ -102,7 +109,7 @@ fn case(case: &Case, is_one_namespace: bool, at: &Location) -> Markup {
                 strong { (case.finding.text) }
                 @if !is_one_namespace { (tag(case.namespace())) }
             }
-            (reasons(&case.finding, at))
+            (reasons(&case.finding, at, cluster))
             p.affected {
                 @for it in &shown {
                     @let link = at.to_object(&it.resource, &it.object.namespace, &it.object.name);

@@ -28,13 +28,14 @@ pub(crate) fn path(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem>
         ol.path {
             li { (State::Good.icon()) span.layer { "From" } strong { (from) } }
             @for step in &trace.steps {
-                @let state = if step.ends { State::Bad } else { State::Good };
+                @let passed = if step.finding.is_suspicion { State::Warning } else { State::Good };
+                @let state = if step.ends { State::Bad } else { passed };
                 li.(state.class()) {
                     (state.icon())
                     span.layer { (step.layer) }
                     div {
                         p { @if step.ends { strong { "Ends here: " } } (step.finding.text) }
-                        (reasons(&step.finding, at))
+                        (reasons(&step.finding, at, cluster))
                     }
                 }
             }

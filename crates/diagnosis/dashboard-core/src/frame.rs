@@ -11,7 +11,8 @@ use crate::controls::visible;
 use crate::problem::Problem;
 use crate::widgets::{State, notice, timestamp};
 use crate::{
-    BREAKAGE, Location, ObjectName, REVISIONS, View, list, logs, shortcuts, traffic, usage,
+    BREAKAGE, LAST_CHANGE, Location, ObjectName, REVISIONS, View, list, logs, shortcuts, traffic,
+    usage,
 };
 
 /// A path below `/`, its title, and the key that leads to it after `g`.
@@ -246,7 +247,13 @@ fn content(at: &Location, time: &Time) -> Markup {
         h1 { (title(at)) }
         @match &at.view {
             View::Overview => div.columns {
-                div { (card("Causes", &live("causes"))) }
+                div {
+                    (card("Causes", &live("causes")))
+                    (card("Workloads", &live("workloads")))
+                    @if !matches!(time, Time::OnlyNow) {
+                        (card("Recent changes", &live("changes")))
+                    }
+                }
                 div {
                     (card("Nodes and capacity", &live("capacity")))
                     @if !at.namespace().is_empty() && !at.is_past() {
@@ -291,8 +298,8 @@ fn filter(at: &Location, name: &str, label: &str, example: &str) -> Markup {
 }
 
 fn list(at: &Location) -> Markup {
-    // Metrics can take seconds, so they are added by the first reload.
-    let reloaded = list::is_metered(at).then_some("metered-table");
+    // Metrics and causes can take seconds, so they are added by the first reload.
+    let reloaded = (list::is_metered(at) || list::has_causes(at)).then_some("metered-table");
     html! {
         form.filters action=(at.with("page", "")) role="search" {
             (filter(at, "q", "Text", "web !running"))
@@ -338,7 +345,7 @@ fn object_tabs(at: &Location, object: &ObjectName) -> Markup {
 fn summary(at: &Location, resource: &str) -> Markup {
     let live = |heading, name| card(heading, &part(name, !at.is_past()));
     html! {
-        (live("Why", "why"))
+        (card("Why", &html! { (part("why", !at.is_past())) (part(LAST_CHANGE, false)) }))
         @if traffic::has_path(resource) { (live("Traffic", "traffic")) }
         div.columns {
             div { (live("Description", "description")) }

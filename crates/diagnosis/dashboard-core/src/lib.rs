@@ -37,12 +37,13 @@ mod timeline;
 mod traffic;
 mod usage;
 mod widgets;
+mod workloads;
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_diagnosis_core::DiagnosisError;
-use knarr_diagnosis_core::{Breakage, Revision, Snapshot};
+use knarr_diagnosis_core::{Breakage, Code, Finding, Revision, Snapshot, Target};
 
 pub use frame::{Time, frame};
 pub use location::{Location, ObjectName, View};
@@ -52,8 +53,10 @@ use problem::Problem;
 /// A part of a page that is computed from one snapshot.
 type Part = fn(&Location, &Snapshot) -> Result<maud::Markup, Problem>;
 
-const PARTS: [(&str, Part); 20] = [
+const PARTS: [(&str, Part); 22] = [
     ("causes", causes::render),
+    ("workloads", workloads::render),
+    ("changes", timeline::recent),
     ("capacity", overview::capacity),
     ("warnings", overview::warnings),
     ("namespaces", discovery::namespaces),
@@ -79,6 +82,8 @@ const PARTS: [(&str, Part); 20] = [
 pub const REVISIONS: &str = "revisions";
 /// The part with the change that broke a connection; see [`breakage`].
 pub const BREAKAGE: &str = "breakage";
+/// The part with the edit that broke an object; see [`last_change`].
+pub const LAST_CHANGE: &str = "last-change";
 
 fn rendered(part: Result<maud::Markup, Problem>, at: &Location) -> String {
     controls::visible(&part.unwrap_or_else(|problem| problem.render(at)).0)
@@ -123,6 +128,20 @@ pub fn revisions(at: &Location, revisions: &[Revision], older: Option<u64>) -> S
 /// Renders the result of a bisection; `None` stands for a connection that works.
 pub fn breakage(at: &Location, breakage: Option<&Breakage>) -> String {
     rendered(Ok(connection::breakage(at, breakage)), at)
+}
+
+/// The object at a location and its established problem, without notes on what was not checked.
+pub fn object_problem(at: &Location, cluster: &Snapshot) -> Option<(Target, Finding)> {
+    let target = object::target(at, cluster).ok()?;
+    let finding = knarr_diagnosis_core::problem(&target, cluster).ok()??;
+    (!finding.is_suspicion).then_some((target, finding))
+}
+
+/// Renders what the search of the history has added to an [`object_problem`].
+pub fn last_change(at: &Location, finding: &Finding, cluster: &Snapshot) -> String {
+    let causes = finding.causes.iter().filter(|it| it.code == Code::LastChange).cloned().collect();
+    let added = Finding { causes, unchecked: finding.unchecked.clone(), ..Finding::default() };
+    rendered(Ok(widgets::reasons(&added, at, cluster)), at)
 }
 
 /// Renders an error in place of a part.

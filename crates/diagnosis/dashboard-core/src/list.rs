@@ -7,9 +7,10 @@ use alloc::vec::Vec;
 
 use knarr_api_core::encoded;
 use knarr_api_core::json::{items, text};
-use knarr_diagnosis_core::Snapshot;
+use knarr_diagnosis_core::{Code, Selection, Snapshot};
 use maud::{Markup, html};
 
+use crate::causes::LIMITS;
 use crate::discovery::Kind;
 use crate::problem::{Problem, read};
 use crate::sort::{Direction, sort};
@@ -34,6 +35,21 @@ const PROMOTED: [(&str, &[&str]); 5] = [
 ];
 /// The columns in which the largest values are of most interest.
 const DESCENDING_FIRST: [&str; 3] = ["CPU", "Memory", "Restarts"];
+
+/// The resources whose rows name the cause of a problem.
+const DIAGNOSED: [&str; 7] = [
+    "pods",
+    "deployments.apps",
+    "statefulsets.apps",
+    "daemonsets.apps",
+    "jobs.batch",
+    "persistentvolumeclaims",
+    "nodes",
+];
+
+pub(crate) fn has_causes(at: &Location) -> bool {
+    matches!(&at.view, View::List(it) if DIAGNOSED.contains(&it.as_str()))
+}
 
 /// Whether reloading the page shows changes.
 pub(crate) fn is_live(at: &Location) -> bool {
@@ -66,6 +82,9 @@ pub(crate) fn render_metered(at: &Location, cluster: &Snapshot) -> Result<Markup
     if is_metered(at) {
         list.add_usage(cluster);
     }
+    if has_causes(at) {
+        list.add_causes(cluster);
+    }
     Ok(list.render())
 }
 
@@ -78,6 +97,10 @@ struct List<'a> {
     scanned: usize,
     /// The reason why some rows have no CPU and memory.
     unmetered: Option<String>,
+    /// The first established cause of each object, by namespace and name.
+    causes: BTreeMap<(String, String), Code>,
+    /// Whether some objects were not diagnosed.
+    lacks_causes: bool,
 }
 
 impl<'a> List<'a> {
@@ -111,7 +134,38 @@ impl<'a> List<'a> {
         if is_metered(at) {
             table.columns.extend(METERS.map(|it| Column { name: it.title, is_wide: false }));
         }
-        Ok(Self { at, kind, table, scanned, unmetered: None })
+        Ok(Self {
+            at,
+            kind,
+            table,
+            scanned,
+            unmetered: None,
+            causes: BTreeMap::new(),
+            lacks_causes: false,
+        })
+    }
+
+    fn add_causes(&mut self, cluster: &Snapshot) {
+        let at = self.at;
+        let namespace = if self.kind.is_namespaced { at.namespace() } else { "" };
+        let selection = Selection { namespace, selector: at.get("labels"), ..Selection::default() };
+        let Ok(survey) = selection.scan_kind(&self.kind.resource(), LIMITS, cluster) else {
+            self.lacks_causes = true;
+            return;
+        };
+
+        self.lacks_causes = !survey.unchecked.is_empty();
+        for group in survey.groups().iter().filter(|it| !it.is_suspicion) {
+            for affected in group.cases.iter().flat_map(|case| &case.affected) {
+                let key = (affected.object.namespace.clone(), affected.object.name.clone());
+                self.causes.entry(key).or_insert(group.code);
+            }
+        }
+    }
+
+    fn cause(&self, row: &Row<'_>) -> Markup {
+        let code = self.causes.get(&(String::from(row.namespace), String::from(row.name)));
+        html! { @if let Some(code) = code { (State::Bad.badge(code.title())) } }
     }
 
     fn add_usage(&mut self, cluster: &Snapshot) {
@@ -193,6 +247,7 @@ impl<'a> List<'a> {
                     @if is_live(at) { " · live" }
                     @else if !at.is_past() { " · as of the first page" }
                     @if let Some(why) = &self.unmetered { " · CPU and memory: " (why) }
+                    @if self.lacks_causes { " · not every row was diagnosed" }
                 }
                 @if is_wide {
                     a href=(at.with("wide", "")) data-key="w" { "Fewer columns" }
@@ -264,6 +319,7 @@ impl<'a> List<'a> {
                 thead { tr {
                     (self.heading(title))
                     @if has_namespaces { (self.heading("Namespace")) }
+                    @if !self.causes.is_empty() { th { "Cause" } }
                     @for (_, name) in &columns { (self.heading(name)) }
                 } }
                 tbody { @for row in rows { tr {
@@ -271,6 +327,7 @@ impl<'a> List<'a> {
                         (object.map_or(row.name, |_| row.cell(object)))
                     } }
                     @if has_namespaces { td data-label="Namespace" { (row.namespace) } }
+                    @if !self.causes.is_empty() { td data-label="Cause" { (self.cause(row)) } }
                     @for (index, column) in &columns {
                         td data-label=(column) { (self.cell(row, column, row.cell(Some(*index)))) }
                     }

@@ -98,18 +98,21 @@ fn absent(at: &Location, kind: &Kind, path: &str, cluster: &Snapshot) -> Markup 
     notice(State::Unknown, &format!("This {} {verb}", kind.name), &body)
 }
 
-pub(crate) fn why(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
+pub(crate) fn target(at: &Location, cluster: &Snapshot) -> Result<Target, Problem> {
     let LoadedObject { kind, path, tree } = LoadedObject::at(at, cluster)?;
     let name = text(tree, "/metadata/name").into();
-    let target = Target { kind: kind.name.to_lowercase(), resource: kind.resource(), name, path };
-    let finding = knarr_diagnosis_core::why(&target, cluster)
+    Ok(Target { kind: kind.name.to_lowercase(), resource: kind.resource(), name, path })
+}
+
+pub(crate) fn why(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
+    let finding = knarr_diagnosis_core::why(&target(at, cluster)?, cluster)
         .map_err(|error| Problem::Failed(error.message().into()))?;
     let state = match (finding.is_suspicion, finding.is_healthy) {
         (true, _) => State::Warning,
         (_, true) => State::Good,
         _ => State::Bad,
     };
-    Ok(notice(state, &finding.text, &reasons(&finding, at)))
+    Ok(notice(state, &finding.text, &reasons(&finding, at, cluster)))
 }
 
 /// `pod/web` for an object reference, as a link if the server has its kind.

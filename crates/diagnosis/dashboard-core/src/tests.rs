@@ -319,3 +319,47 @@ fn timeline_links_to_a_deleted_object_and_shows_its_undo_command() {
         assert!(html.contains(part), "no {part} in {html}");
     }
 }
+
+/// A Deployment whose only Pod cannot pull its image.
+fn broken_shop() -> Server {
+    let mut server = shop(1);
+    server.objects[0]["spec"]["replicas"] = 1.into();
+    server.objects[4]["spec"]["nodeName"] = "n".into();
+    server.objects[4]["status"] = json!({"phase": "Pending",
+        "conditions": [{"type": "Ready", "status": "False",
+            "lastTransitionTime": "1969-12-31T23:50:00Z"}],
+        "containerStatuses": [{"name": "main", "state": {"waiting": {"reason": "ErrImagePull"}}}]});
+    server.with("/v1/nodes/n", Answer::Found(json!({"metadata": {"name": "n"}})))
+}
+
+#[test]
+fn overview_dates_a_cause_and_lists_name_it() {
+    let cause = "An image cannot be pulled";
+    assert_in_order(&broken_shop().part("causes", "/"), &[cause, "since ", "10 min ago"]);
+
+    let list = broken_shop().part("metered-table", "/objects/deployments.apps");
+    assert_in_order(&list, &["<th>Cause", ">web<", cause]);
+}
+
+#[test]
+fn why_links_the_objects_that_it_names() {
+    let html = broken_shop().part("why", "/objects/deployments.apps/a/web");
+    assert_in_order(&html, &[r#"<a href="/objects/pods/a/web-1-0">pod/web-1-0</a> is not Ready"#]);
+}
+
+#[test]
+fn overview_lists_workloads_with_only_their_own_urls() {
+    let html = shop(1).part("workloads", "/");
+    assert_in_order(&html, &["deployment/web", "http://shop/<"]);
+    assert!(!html.contains("shop/x"), "{html}");
+}
+
+#[test]
+fn overview_lists_recent_changes() {
+    let entry = json!({"revision": 7, "user": "jane", "byController": false, "verb": "deleted",
+        "changes": [], "object": {"apiVersion": "v1", "kind": "Service", "plural": "services",
+            "namespace": "a", "name": "db"}});
+    let timeline = Answer::Found(json!({"entries": [entry], "warnings": []}));
+    let html = Server::default().with("/history/timeline", timeline).part("changes", "/");
+    assert_in_order(&html, &["jane", "deleted", "service/db", "All changes"]);
+}

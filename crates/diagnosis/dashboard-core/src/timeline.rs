@@ -1,16 +1,21 @@
 //! The timeline of a namespace or an object. It shows the commands that undo, and runs none.
 
 use alloc::format;
+use alloc::string::ToString;
 
+use jiff::SignedDuration;
 use knarr_diagnosis_core::Snapshot;
 use knarr_diagnosis_core::timeline::{author, undo_command};
 use knarr_history_core::{Entry, NOT_SERVED, Show, Timeline, TimelineQuery, Verb};
 use knarr_json_core::from_value;
 use maud::{Markup, html};
 
-use crate::Location;
 use crate::problem::{Problem, read};
 use crate::widgets::{copyable, timestamp};
+use crate::{Location, View};
+
+/// The number of edits in the overview.
+const RECENT: usize = 5;
 
 pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
     let shows_all = !at.get("all").is_empty();
@@ -22,12 +27,7 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         ..TimelineQuery::default()
     };
 
-    let tree = match read(cluster, &query.path()) {
-        Err(Problem::Missing(_)) => return Err(Problem::Failed(NOT_SERVED.into())),
-        tree => tree?.clone(),
-    };
-    let timeline: Timeline =
-        from_value(tree).map_err(|error| Problem::Failed(format!("invalid timeline: {error}")))?;
+    let timeline = load(&query, cluster)?;
 
     Ok(html! {
         @for warning in &timeline.warnings { p.muted { "Note: " (warning) } }
@@ -45,6 +45,35 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
             @if let Some(older) = timeline.older { a.end href=(at.with("page", older)) { "Older" } }
         }
     })
+}
+
+/// The latest edits of the last hour, for the overview. Reading further back is too slow for a
+/// live part.
+pub(crate) fn recent(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
+    let hour_before = cluster.now().checked_sub(SignedDuration::from_hours(1));
+    let query = TimelineQuery {
+        scope: at.history_scope(),
+        since: hour_before.unwrap_or(cluster.now()).to_string(),
+        until: at.get("at").into(),
+        limit: RECENT,
+        ..TimelineQuery::default()
+    };
+    let timeline = load(&query, cluster)?;
+
+    Ok(html! {
+        @for warning in &timeline.warnings { p.muted { "Note: " (warning) } }
+        @if timeline.entries.is_empty() { p.muted { "No edits that you may read in this hour." } }
+        ul.rows { @for entry in timeline.entries.iter().take(RECENT) { (row(at, entry)) } }
+        p.footnote { a href=(at.to(View::History)) { "All changes" } }
+    })
+}
+
+fn load(query: &TimelineQuery, cluster: &Snapshot) -> Result<Timeline, Problem> {
+    let tree = match read(cluster, &query.path()) {
+        Err(Problem::Missing(_)) => return Err(Problem::Failed(NOT_SERVED.into())),
+        tree => tree?.clone(),
+    };
+    from_value(tree).map_err(|error| Problem::Failed(format!("invalid timeline: {error}")))
 }
 
 fn row(at: &Location, entry: &Entry) -> Markup {

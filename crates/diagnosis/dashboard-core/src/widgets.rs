@@ -5,7 +5,7 @@ use alloc::string::String;
 
 use jiff::Timestamp;
 use knarr_api_core::json::text;
-use knarr_diagnosis_core::{Change, Finding, Line, event_time, split_remedy};
+use knarr_diagnosis_core::{Change, Finding, Line, Snapshot, Target, event_time, split_remedy};
 use knarr_json_core::Value;
 use maud::{Markup, html};
 
@@ -86,8 +86,29 @@ pub(crate) fn copyable(command: &str, at: &Location) -> Markup {
     html! { div.command { code { (command) (at.flags) } button.copy type="button" { "Copy" } } }
 }
 
+/// A finding's text, in which the names of its objects are links.
+fn linked(finding: &Finding, at: &Location, cluster: &Snapshot) -> Markup {
+    let link = |word: &str| {
+        let (kind, name) = word.split_once('/')?;
+        let object = finding.objects.iter().find(|it| it.kind == kind && it.name == name)?;
+        let target = Target::find(kind, &object.namespace, name, cluster)?;
+        Some(at.to_object(&target.resource, &object.namespace, name))
+    };
+
+    html! {
+        @for part in finding.text.split_inclusive(' ') {
+            @let word = part.trim_end_matches([' ', ',', ':', ';']);
+            @if let Some(target) = link(word) {
+                a href=(target) { (word) } (&part[word.len()..])
+            } @else {
+                (part)
+            }
+        }
+    }
+}
+
 /// The causes and remedies of a finding, without its own text.
-pub(crate) fn reasons(finding: &Finding, at: &Location) -> Markup {
+pub(crate) fn reasons(finding: &Finding, at: &Location, cluster: &Snapshot) -> Markup {
     html! {
         @if !finding.causes.is_empty() {
             ul.causes {
@@ -96,9 +117,12 @@ pub(crate) fn reasons(finding: &Finding, at: &Location) -> Markup {
                         @if finding.text.ends_with(':') {
                             pre.quote { (cause.text) }
                         } @else {
-                            p { @if cause.is_labelled() { strong { "Suspicion: " } } (cause.text) }
+                            p {
+                                @if cause.is_labelled() { strong { "Suspicion: " } }
+                                (linked(cause, at, cluster))
+                            }
                         }
-                        (reasons(cause, at))
+                        (reasons(cause, at, cluster))
                     }
                 }
             }

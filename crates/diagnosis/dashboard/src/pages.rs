@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use knarr_dashboard_core::{BREAKAGE, ErrorHtml, Location, REVISIONS, Time};
+use knarr_dashboard_core::{BREAKAGE, ErrorHtml, LAST_CHANGE, Location, REVISIONS, Time};
 use knarr_diagnosis::{Cluster, Connection, Error};
 
 /// The number of revisions per page, of which most may be status updates.
@@ -62,6 +62,7 @@ async fn part(cluster: &Cluster, name: &str, at: &Location) -> Result<String, Er
             }
             Err(ErrorHtml(html)) => html,
         },
+        LAST_CHANGE => last_change(&cluster, at).await?,
         BREAKAGE => {
             let from = at.get("from");
             let to = at.get("to");
@@ -72,4 +73,12 @@ async fn part(cluster: &Cluster, name: &str, at: &Location) -> Result<String, Er
         }
         _ => cluster.ask(|snapshot| knarr_dashboard_core::part(name, at, snapshot)).await?,
     })
+}
+
+async fn last_change(cluster: &Cluster, at: &Location) -> Result<String, Error> {
+    let problem = cluster.ask(|it| knarr_dashboard_core::object_problem(at, it)).await?;
+    let Some((target, mut finding)) = problem else { return Ok(String::new()) };
+
+    cluster.add_last_change(&target, at.nearest_namespace(), &mut finding).await;
+    cluster.ask(|it| knarr_dashboard_core::last_change(at, &finding, it)).await
 }
