@@ -99,10 +99,13 @@ fn kept_volumes_are_purged_for_space_on_request_and_with_the_history() {
         machine.knarr(&format!("volumes purge {second} --yes @data")).success();
         expect_purge(&second, 1);
 
+        let tails = || fs::read_dir(machine.path("root/var/lib/knarr/log-tails")).unwrap().count();
+        assert!(tails() > 0);
         server.end(Signal::TERM);
         machine.knarr("store purge-history --yes @data").success();
         let _server = machine.server();
         expect_purge(&newest, 0);
+        eventually(PATIENCE, "the log tails are purged", || tails() == 0);
     });
 }
 
@@ -126,5 +129,28 @@ fn log_of_a_replaced_pod_is_read_at_a_past_revision() {
 
         let read = |at: String| machine.knarr(&format!("kubectl logs p --at {at} @kubeconfig"));
         assert_eq!(revisions.map(|at| read(at).success()), ["first\n", "second\n"]);
+    });
+}
+
+#[test]
+fn reset_removes_a_kept_volume_on_another_disk_only_along_with_the_cluster() {
+    alone(|machine| {
+        let volume = machine.path("disk/pvc-a");
+        let entries = machine.path(VOLUMES);
+        let reset = || {
+            fs::create_dir_all(&volume).unwrap();
+            fs::create_dir_all(&entries).unwrap();
+            std::os::unix::fs::symlink(&volume, entries.join("pvc-a")).unwrap();
+            fs::write(entries.join(".kept-pvc-a"), "").unwrap();
+            machine.knarr("reset --yes @data @root").success();
+        };
+
+        // An agent's record may be older than an undo.
+        reset();
+        assert!(volume.exists());
+
+        machine.server().end(Signal::TERM);
+        reset();
+        assert!(!volume.exists());
     });
 }

@@ -280,7 +280,7 @@ pub(crate) fn volume(volume: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     let namespace = volume.text("/spec/claimRef/namespace");
     let name = volume.text("/spec/claimRef/name");
     let phase_problem = match volume.text("/status/phase") {
-        "Released" if !is_kept(volume.tree) => {
+        "Released" => {
             let message =
                 format!("it is Released: claimRef names the deleted claim {namespace}/{name}");
             let finding = Finding::new(Code::VolumeReleased, message)
@@ -301,8 +301,9 @@ pub(crate) fn volume(volume: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
 }
 
 fn release(volume: &Object<'_>) -> String {
+    // Without its claimRef, any tenant's next claim could get the data.
     if is_kept(volume.tree) {
-        return "it is kept for its deleted claim, which `knarr undo` brings back".into();
+        return "its data is kept for a while: `knarr undo` brings the claim back with it".into();
     }
 
     let patch = volume.kubectl("patch") + r#" -p '{"spec":{"claimRef":null}}'"#;
