@@ -30,6 +30,7 @@ mod denied;
 mod dependencies;
 mod devices;
 mod disruption;
+mod edits;
 mod error;
 mod events;
 mod facts;
@@ -42,7 +43,9 @@ mod image;
 mod ingress;
 mod ingress_backends;
 mod inspection;
+mod intent;
 mod jobs;
+mod kinds;
 mod labels;
 mod listeners;
 mod logs;
@@ -52,6 +55,7 @@ mod network_policy;
 mod node;
 mod node_paths;
 mod object;
+mod owners;
 mod pod;
 mod policies;
 mod policy_rules;
@@ -62,6 +66,8 @@ mod quantities;
 mod rbac;
 mod references;
 mod regression;
+mod relevance;
+mod responses;
 mod rollouts;
 mod scheduling;
 pub mod sites;
@@ -86,11 +92,12 @@ pub use change::{Change, Line, Revision, redacted, to_yaml};
 pub use code::{CODES, Code, Role};
 pub use connection::connection;
 pub use denied::denied;
+pub use edits::edits_on_trace;
 pub use error::DiagnosisError;
 pub use events::time as event_time;
 pub use finding::{Finding, Reference, quoted, split_remedy, visible};
 pub(crate) use object::Object;
-pub use projection::{BRIEF, NODE_SUMMARIES, Projection, TABLE};
+pub use projection::{BRIEF, METADATA, NODE_SUMMARIES, Projection, TABLE};
 pub use regression::{Edit, configuration, suspects, works};
 pub use snapshot::{Answer, FACTS, LOG, LOOKUP, Snapshot};
 pub use store_keys::{StoreKey, store_keys};
@@ -200,12 +207,21 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
     cluster.take_refusals();
     cluster.missing_facts.take();
 
+    if cluster.peek(&target.path) == Some(&Answer::Absent) {
+        let deletion = edits::deletion(target, cluster).unwrap_or_default();
+        return Err((target.absent(cluster) + &deletion).into());
+    }
+
     let mut diagnosis = problem(target, cluster)?;
     let tree = cluster.try_read(&target.path).unwrap_or(&knarr_json_core::Value::Null);
     let object = Object::new(&target.kind, tree);
     if diagnosis.as_ref().is_none_or(|finding| finding.is_suspicion) {
-        let suspected = diagnosis.unwrap_or_else(|| object.detail(""));
-        diagnosis = suspected.because(traffic::of_workload(&object, cluster)).if_caused();
+        let unreached = traffic::of_workload(&object, cluster);
+        diagnosis = match diagnosis {
+            Some(suspected) => Some(suspected.because(unreached)),
+            None => object.detail("").because(unreached).if_caused(),
+        };
+        diagnosis = diagnosis.and_then(|it| intent::without_intended(&object, it, cluster));
     }
 
     let unchecked_facts = facts::unchecked(cluster);
@@ -216,6 +232,10 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
             return Ok(Finding { unchecked, ..problem });
         }
         Some(it) => {
+            // The headline replaces the finding's text, so keep one that its causes do not repeat.
+            let is_informative = it.code.role() == Role::Cause
+                || matches!(it.code, Code::Terminating | Code::EvictionBlocked);
+            let it = if is_informative { object.detail("").suspicion().because([it]) } else { it };
             Finding { code: Code::Suspected, text: format!("{healthy}, only suspicions"), ..it }
         }
         None => Finding::new(Code::Healthy, healthy).about(target.reference()),
@@ -231,7 +251,10 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
     }
     unchecked.extend(unchecked_facts);
     unchecked.extend(cluster.take_refusals());
-    Ok(Finding { unchecked, is_healthy: true, ..finding })
+
+    let recent = edits::before_moment(target, cluster);
+    unchecked.extend(recent.unchecked);
+    Ok(Finding { unchecked, is_healthy: true, ..finding }.because(recent.causes))
 }
 
 /// As [`why`]; `None` if the object has neither a known problem nor a suspected one.
@@ -241,9 +264,7 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
 pub fn problem(target: &Target, cluster: &Snapshot) -> Result<Option<Finding>, DiagnosisError> {
     match cluster.read(&target.path) {
         None => Ok(None),
-        Some(Answer::Found(tree)) => {
-            Ok(explain(&target.resource, &Object::new(&target.kind, tree), cluster))
-        }
+        Some(Answer::Found(tree)) => Ok(diagnose((&target.resource, &target.kind), tree, cluster)),
         Some(Answer::Absent) => Err(target.absent(cluster).into()),
         Some(Answer::Refused(why)) => Err(why.clone()),
     }
@@ -256,10 +277,12 @@ pub fn diagnose(
     tree: &knarr_json_core::Value,
     cluster: &Snapshot,
 ) -> Option<Finding> {
-    explain(resource, &Object::new(kind, tree), cluster)
+    let object = Object::new(kind, tree);
+    let finding = cluster.follow(object.reference(), || explain(resource, &object, cluster))?;
+    intent::weigh(&object, finding, cluster)
 }
 
-/// The problem of an object of any resource, such as `deployments.apps`.
+/// The problem of an object of any resource, such as `deployments.apps`, as a cause for another.
 pub(crate) fn explain(resource: &str, object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     if object.is_deleting() {
         return Some(deletion::explain(object, cluster));
@@ -281,15 +304,28 @@ pub(crate) fn explain(resource: &str, object: &Object<'_>, cluster: &Snapshot) -
 
 /// Judges a kind without an explainer by its conditions and Warning Events.
 fn explain_unknown_kind(object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let unmet = conditions::unmet(object);
-    let warnings = events::warnings(object, cluster);
-    let summary = if unmet.is_empty() { "has recent Warning Events" } else { "is not ready" };
-    object.finding(Code::NotReady, summary).because(unmet).because(warnings).if_caused()
+    let unmet = conditions::of_any_kind(object);
+    let is_unready = unmet.iter().any(|it| !it.is_suspicion);
+    let summary = match (is_unready, unmet.is_empty()) {
+        (true, _) => "is not ready",
+        (false, false) => "has conditions that may be problems",
+        (false, true) => "has recent Warning Events",
+    };
+
+    let is_ready = conditions::reports_ready(object);
+    let warnings = events::warnings(object, cluster).into_iter();
+    let warnings = warnings.map(|it| it.suspicion_if(is_ready));
+    let awaited = if is_unready { owners::awaited(object, cluster) } else { Vec::new() };
+
+    let finding = object.finding(Code::NotReady, summary);
+    finding.because(unmet).because(warnings).because(awaited).if_caused()
 }
 
 fn explain_conditions(resource: &str, object: &Object<'_>) -> Option<Finding> {
     // A Pod that has completed is not Ready, and most conditions of a healthy Node are false.
-    if matches!(resource, "pods" | "nodes") {
+    // A claim is Pending until its first use.
+    let is_pending_claim = resource == CLAIMS.plural && object.text("/status/phase") == "Pending";
+    if matches!(resource, "pods" | "nodes") || is_pending_claim {
         return None;
     }
     object.finding(Code::NotReady, "is not ready").because(conditions::unmet(object)).if_caused()
