@@ -2,12 +2,17 @@
 //!
 //! A [`Connector`] limits the time of its handshakes, and enables TCP keepalive. The caller limits
 //! the time of a request, and the size of a response with [`read_body`].
+//!
+//! Services outside the cluster are reached with an [`ExternalClient`] and [`Retries`].
 
 mod connector;
+mod external;
 mod liveness;
 mod loopback;
 mod proxy;
 mod read_filter;
+pub mod redirect;
+mod retry;
 
 use std::error::Error;
 
@@ -20,10 +25,14 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use connector::{Connector, Options, Pool, Stream};
+pub use external::{Answer, ExternalClient, ExternalOptions, RequestError};
 pub use liveness::{HANDSHAKE_TIMEOUT, enable_keepalive, tls_handshake};
 pub use loopback::HostLoopback;
 pub use proxy::Proxy;
 pub use read_filter::{Filtered, ReadFilter, UncleanClose};
+pub use retry::{Retries, is_transient_status, retry_after};
+
+const AGENT: &str = concat!("knarr/", env!("CARGO_PKG_VERSION"));
 
 /// Why a connection or a body failed. [`with_causes`] describes it.
 pub type BoxError = Box<dyn Error + Send + Sync>;

@@ -3,22 +3,25 @@
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use http::{HeaderValue, Uri};
-use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
+use http::{HeaderValue, StatusCode, Uri};
+use hyper_util::client::legacy::connect::proxy::SocksV5;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use knarr_oci_core::no_proxy::NoProxy;
 use knarr_pki::{PkiError, Trust};
 use rustls::ClientConfig;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tower_service::Service;
 use tracing::warn;
 
 use crate::connector::{Io, Protocol, tcp_connector};
 use crate::loopback::Dialer;
-use crate::{BoxError, Connector, Options, with_causes};
+use crate::{AGENT, BoxError, Connector, Options, with_causes};
 
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
 const SOCKS_PORT: u16 = 1080;
+/// The maximum size of the response to CONNECT.
+const MAX_RESPONSE_HEAD: usize = 8 << 10;
 
 /// Selects the proxy of a connection. The default is none.
 #[derive(Clone, Default)]
@@ -38,11 +41,8 @@ impl Proxy {
     /// # Errors
     /// The URL is invalid or has another scheme.
     pub fn from_url(url: &str) -> Result<Self, PkiError> {
-        let matcher = Matcher::builder().all(url.to_owned()).build();
+        let matcher = Matcher::builder().all(escape_userinfo(url)).build();
         let proxy = matcher.intercept(&Uri::from_static("https://server"));
-        let is_supported = |proxy: &Intercept| {
-            matches!(proxy.uri().scheme_str(), Some("http" | "https" | "socks5" | "socks5h"))
-        };
         // The URL may contain a password.
         let invalid = || PkiError::Material("invalid proxy URL: use http, https or socks5".into());
         let proxy = proxy.filter(is_supported).ok_or_else(invalid)?;
@@ -57,26 +57,26 @@ impl Proxy {
     pub fn forwarding(url: &str) -> Result<Self, PkiError> {
         let tunnelling = Self::from_url(url)?;
         Ok(match tunnelling.0.as_deref() {
-            Some(Source::Url(proxy, _)) if proxy.uri().scheme_str() == Some("http") => {
+            Some(Source::Url(proxy, _)) if is_plain(proxy.uri()) => {
                 Self(Some(Arc::new(Source::Forwarding(proxy.clone()))))
             }
             _ => tunnelling,
         })
     }
 
-    /// The HTTP proxies of `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`: HTTPS is tunnelled, and
-    /// plain HTTP requests are sent to the proxy. As in Go, `ALL_PROXY` has no effect.
+    /// The proxies of `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`, used as by [`Self::forwarding`].
+    /// As in Go, `ALL_PROXY` has no effect.
     pub fn from_environment() -> Self {
         Self::from_variables(|name| std::env::var(name).ok())
     }
 
-    fn from_variables(environment: impl Fn(&str) -> Option<String>) -> Self {
+    pub(crate) fn from_variables(environment: impl Fn(&str) -> Option<String>) -> Self {
         let variable = |name: &str| {
             let mut values = [name, &name.to_lowercase()].map(&environment).into_iter().flatten();
             values.find(|value| !value.is_empty()).unwrap_or_default()
         };
-        let http = variable("HTTP_PROXY");
-        let https = variable("HTTPS_PROXY");
+        let http = escape_userinfo(&variable("HTTP_PROXY"));
+        let https = escape_userinfo(&variable("HTTPS_PROXY"));
         if https.is_empty() && !variable("ALL_PROXY").is_empty() {
             static WARNED: Once = Once::new();
             WARNED.call_once(|| warn!("ALL_PROXY is ignored; set HTTPS_PROXY to use a proxy"));
@@ -87,7 +87,7 @@ impl Proxy {
 
     /// The `Proxy-Authorization` header for a request that is sent to a proxy, not tunnelled.
     pub fn authorization(&self, to: &Uri) -> Option<HeaderValue> {
-        let proxy = self.http_proxy(to).filter(|_| to.scheme_str() == Some("http"))?;
+        let proxy = self.http_proxy(to).filter(|proxy| is_plain(proxy.uri()) && is_plain(to))?;
         proxy.basic_auth().cloned()
     }
 
@@ -122,9 +122,25 @@ impl Proxy {
         let Some(proxy) = self.http_proxy(&to) else {
             return Ok((dialer.call(to).await?.into_inner(), Protocol::Http1));
         };
-        let connected = within(total_timeout, connect_to_http_proxy(&proxy, to, dialer)).await;
+        let connected = within(total_timeout, forward_or_tunnel(&proxy, to, dialer)).await;
         connected.map_err(|it| format!("via proxy {}: {}", proxy.uri(), with_causes(&*it)).into())
     }
+}
+
+/// Go ends the user and password at the last `@`, and hyper-util at the first.
+fn escape_userinfo(url: &str) -> String {
+    match url.rsplit_once('@') {
+        Some((start, host)) => format!("{}@{host}", start.replace('@', "%40")),
+        None => url.to_owned(),
+    }
+}
+
+fn is_supported(proxy: &Intercept) -> bool {
+    matches!(proxy.uri().scheme_str(), Some("http" | "https" | "socks5" | "socks5h"))
+}
+
+fn is_plain(uri: &Uri) -> bool {
+    uri.scheme_str() == Some("http")
 }
 
 async fn within<T>(
@@ -143,8 +159,10 @@ async fn tunnel(
     let url = with_port(proxy.uri())?;
     let to = with_port(to)?;
     if matches!(url.scheme_str(), Some("http" | "https")) {
-        let direct = Connector::new(tls.clone(), Options { connect_timeout, ..Options::default() });
-        return Ok(with_auth(Tunnel::new(url, direct), proxy).call(to).await?.into_inner().0);
+        let mut direct =
+            Connector::new(tls.clone(), Options { connect_timeout, ..Options::default() });
+        let stream = direct.call(url).await?.into_inner().0;
+        return http_connect(stream, proxy, &to).await;
     }
 
     let mut socks = SocksV5::new(url, tcp_connector(connect_timeout));
@@ -154,27 +172,56 @@ async fn tunnel(
     Ok(Box::new(socks.call(to).await?.into_inner()))
 }
 
-async fn connect_to_http_proxy(
+async fn forward_or_tunnel(
     proxy: &Intercept,
     to: Uri,
     mut tcp: Dialer,
 ) -> Result<(Box<dyn Io>, Protocol), BoxError> {
-    let url = proxy.uri().clone();
-    if url.scheme_str() != Some("http") {
-        return Err("only http:// proxies can be used".into());
+    if !is_supported(proxy) {
+        return Err("invalid proxy URL: use http, https or socks5".into());
+    }
+    if !is_plain(proxy.uri()) {
+        let tls = knarr_pki::client_config(Trust::System, None)?;
+        return Ok((tunnel(proxy, &tls, &to, tcp.1).await?, Protocol::Http1));
     }
 
-    let (stream, protocol) = match to.scheme_str() == Some("https") {
-        true => (with_auth(Tunnel::new(url, tcp), proxy).call(to).await?, Protocol::Http1),
-        false => (tcp.call(url).await?, Protocol::Http1Proxy),
-    };
-    Ok((stream.into_inner(), protocol))
+    let stream = tcp.call(proxy.uri().clone()).await?.into_inner();
+    if is_plain(&to) {
+        return Ok((stream, Protocol::Http1Proxy));
+    }
+    Ok((http_connect(stream, proxy, &to).await?, Protocol::Http1))
 }
 
-fn with_auth<C>(tunnel: Tunnel<C>, proxy: &Intercept) -> Tunnel<C> {
-    match proxy.basic_auth() {
-        Some(credentials) => tunnel.with_auth(credentials.clone()),
-        None => tunnel,
+/// Opens a tunnel with CONNECT. hyper-util's `Tunnel` drops the status of a refusal.
+async fn http_connect(
+    mut stream: Box<dyn Io>,
+    proxy: &Intercept,
+    to: &Uri,
+) -> Result<Box<dyn Io>, BoxError> {
+    let target = format!("{}:{}", to.host().unwrap_or_default(), port(to));
+    let credentials = match proxy.basic_auth() {
+        Some(value) => format!("Proxy-Authorization: {}\r\n", value.to_str()?),
+        None => String::new(),
+    };
+    let headers = format!("Host: {target}\r\nUser-Agent: {AGENT}\r\n{credentials}");
+    let request = format!("CONNECT {target} HTTP/1.1\r\n{headers}\r\n");
+    stream.write_all(request.as_bytes()).await?;
+    stream.flush().await?;
+
+    // Unbuffered, because the bytes after the head belong to the tunnel.
+    let mut head: Vec<u8> = Vec::new();
+    while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
+        if head.len() == MAX_RESPONSE_HEAD {
+            return Err("the proxy's response is too long".into());
+        }
+        head.push(stream.read_u8().await?);
+    }
+
+    let code = head.split(u8::is_ascii_whitespace).nth(1).filter(|_| head.starts_with(b"HTTP/"));
+    match code.and_then(|code| StatusCode::from_bytes(code).ok()) {
+        Some(StatusCode::OK) => Ok(stream),
+        Some(status) => Err(format!("the proxy refused the tunnel: {status}").into()),
+        None => Err("the proxy's response is not HTTP".into()),
     }
 }
 
@@ -196,7 +243,6 @@ fn with_port(uri: &Uri) -> Result<Uri, BoxError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     fn environment(variables: &[(&str, &str)]) -> Proxy {
@@ -225,6 +271,9 @@ mod tests {
         let header = |url: &str| proxied.authorization(&url.parse().expect("a URL"));
         assert_eq!(header("http://host").expect("a header"), "Basic dXNlcjpzZWNyZXQ=");
         assert_eq!((header("https://host"), header("http://localhost")), (None, None));
+
+        let tunnelling = environment(&[("HTTP_PROXY", "https://user:secret@proxy")]);
+        assert_eq!(tunnelling.authorization(&Uri::from_static("http://host")), None);
     }
 
     /// The request line that a proxy receives for this URL; `None` if it is bypassed.
@@ -271,5 +320,13 @@ mod tests {
         // Loopback URLs bypass the proxy.
         assert_eq!(request_line("http://127.0.0.1:1/v2/").await, None);
         assert_eq!(request_line("http://localhost:1/v2/").await, None);
+    }
+
+    #[tokio::test]
+    async fn environment_may_name_a_socks_proxy() {
+        let select = |url: &str| environment(&[("HTTPS_PROXY", &url.replace("http", "socks5"))]);
+        let greeting = request_line_via(select, "https://registry.invalid/").await;
+        // RFC 1928: version 5, one method, no authentication.
+        assert_eq!(greeting.as_deref(), Some("\x05\x01\x00"));
     }
 }
