@@ -293,10 +293,12 @@ fn process(request: &ContainerRequest<'_>) -> Result<Process, GenerateError> {
 /// The container's argv. `command` replaces the image's entrypoint and cmd; `args` replaces cmd.
 fn arguments(config: &ContainerConfig, image: &ImageConfig) -> Result<Vec<String>, GenerateError> {
     let run = &image.config;
+    // `ENTRYPOINT [""]` clears the base image's entrypoint.
+    let entrypoint: &[String] = if run.entrypoint == [""] { &[] } else { &run.entrypoint };
     let (head, tail) = match (config.command.is_empty(), config.args.is_empty()) {
-        (false, _) => (&config.command, &config.args),
-        (true, false) => (&run.entrypoint, &config.args),
-        (true, true) => (&run.entrypoint, &run.cmd),
+        (false, _) => (config.command.as_slice(), &config.args),
+        (true, false) => (entrypoint, &config.args),
+        (true, true) => (entrypoint, &run.cmd),
     };
     let args: Vec<String> = head.iter().chain(tail).cloned().collect();
     if args.first().is_none_or(String::is_empty) {
@@ -629,5 +631,25 @@ pub fn merge_resources(
         pids_limit: merge_number(current.pids_limit, change.pids_limit),
         hugepage_limits,
         unified,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As containerd's `WithProcessArgs`.
+    #[test]
+    fn entrypoint_of_one_empty_string_is_ignored() {
+        let mut config = ContainerConfig::default();
+        let mut image = ImageConfig::default();
+        image.config.entrypoint.push(String::new());
+        assert!(arguments(&config, &image).is_err());
+
+        image.config.cmd.push("cmd".into());
+        assert_eq!(arguments(&config, &image).unwrap(), ["cmd"]);
+
+        config.args.push("args".into());
+        assert_eq!(arguments(&config, &image).unwrap(), ["args"]);
     }
 }

@@ -15,9 +15,9 @@ use crate::{Code, Finding, NODES, Object, SECRETS, Snapshot, credentials, logs, 
 /// Lower-case phrases of a failed pull, its code, the cause, and the remedy.
 type Row = (&'static [&'static str], Code, &'static str, &'static str);
 
-const FAILURES: [Row; 7] = [
+const FAILURES: [Row; 9] = [
     (
-        &["no match for platform", "no matching manifest"],
+        &["no match for platform", "no matching manifest", "no image for", "the image is for"],
         Code::WrongArchitecture,
         "the image has no variant for the node's architecture",
         "build it for that platform, or for several",
@@ -39,6 +39,18 @@ const FAILURES: [Row; 7] = [
         Code::RegistryUnreachable,
         "the registry limits the rate of pulls",
         "pull with credentials, or through a mirror",
+    ),
+    (
+        &["proxy refused the tunnel"],
+        Code::RegistryUnreachable,
+        "the node's HTTP proxy refuses to connect to the registry",
+        "check the proxy's rules and the password in HTTPS_PROXY, or add the registry to NO_PROXY",
+    ),
+    (
+        &["client with ip", "your ip", "source ip", "ip address", "ip allow", "ip rule"],
+        Code::RegistryUnreachable,
+        "the registry does not accept requests from the node's address",
+        "allow the node's public address in the registry's network rules",
     ),
     (
         &["unauthorized", "denied", "authorization failed", "forbidden", "no basic auth"],

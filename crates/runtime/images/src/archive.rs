@@ -53,6 +53,9 @@ pub(crate) fn read_files(stream: impl Read, dir: &Path, limits: Limits) -> Resul
         tarball::charge_name(&mut name_bytes_left, name.len())?;
 
         match entry.kind {
+            Kind::File if entry.sparse.is_some() => {
+                return Err(bad("archive contains sparse files"));
+            }
             Kind::File => {
                 bytes_left = bytes_left
                     .checked_sub(entry.size)

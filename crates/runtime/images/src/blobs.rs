@@ -11,6 +11,8 @@ use sha2::{Digest, Sha256};
 
 /// The largest document (index, manifest, configuration) read into memory.
 pub(crate) const MAX_DOCUMENT: u64 = 8 << 20;
+/// Limits a zstd decoder's window to 512 MiB, as containerd does.
+const MAX_ZSTD_WINDOW_LOG: u32 = 29;
 
 /// Formats a hash as `sha256:…`.
 pub(crate) fn digest_text(hash: Sha256) -> String {
@@ -147,7 +149,12 @@ pub(crate) fn decompressed<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn
         [0x1f, 0x8b, ..] => {
             Box::new(MultiGzDecoder::new(io::BufReader::with_capacity(1 << 16, whole)))
         }
-        [0x28, 0xb5, 0x2f, 0xfd] => Box::new(zstd::stream::read::Decoder::new(whole)?),
+        // A zstd frame, or a skippable frame before one.
+        [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
+            let mut decoder = zstd::stream::read::Decoder::new(whole)?;
+            decoder.window_log_max(MAX_ZSTD_WINDOW_LOG)?;
+            Box::new(decoder)
+        }
         _ => Box::new(whole),
     })
 }

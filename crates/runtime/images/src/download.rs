@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Body;
+use knarr_http_client::Retries;
 use knarr_oci_core::image::Descriptor;
 use rustix::fs::{FlockOperation, flock};
 use sha2::{Digest, Sha256};
@@ -19,7 +20,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use crate::Peers;
 use crate::blobs::digest_text;
 use crate::failures::Failures;
-use crate::registry::{ATTEMPTS, RegistryError, Repository, pause};
+use crate::registry::{Failure, RegistryError, Repository};
 
 /// The most chunks buffered for the disk.
 const MAX_CHUNKS: usize = 32;
@@ -184,14 +185,14 @@ pub(crate) async fn download(
 
     let mut failed = Failures::default();
     for repository in repositories.iter().chain(&foreign) {
-        let (downloaded, last_error) =
+        let (downloaded, outcome) =
             download_with_retries(repository, blob, partial, progress).await?;
         partial = downloaded;
-        if partial.length >= blob.size {
+        let Err(error) = outcome else {
             failed.log();
             return verify_download(partial, blob, path);
-        }
-        failed.add(repository, last_error);
+        };
+        failed.add(repository, error);
     }
 
     Err(failed.into_error(&format!("blobs/{}", blob.digest)))
@@ -204,24 +205,24 @@ async fn download_with_retries(
     blob: &Descriptor,
     mut partial: Partial,
     progress: &(dyn Fn(u64) + Send + Sync),
-) -> Result<(Partial, RegistryError), RegistryError> {
-    let mut failures = 0;
-    let mut last_error = RegistryError::NotFound(blob.digest.clone());
-    while partial.length < blob.size && failures < ATTEMPTS {
-        let before = partial.length;
+) -> Result<(Partial, Result<(), RegistryError>), RegistryError> {
+    let mut retries = Retries::new(repository.attempts());
+    let mut furthest = partial.length;
+    while partial.length < blob.size {
         let (next, outcome) = download_range(repository, blob, partial, progress).await?;
         partial = next;
-        let Err(error) = outcome else { continue };
+        let Some(failure) = outcome.err().filter(|_| partial.length < blob.size) else { break };
 
-        // A connection that made progress resets the failure count.
-        failures = if partial.length > before { 1 } else { failures + 1 };
-        last_error = error;
-        if !last_error.is_transient() {
-            break;
+        // A download that has advanced is resumed, also from a mirror.
+        if partial.length > furthest {
+            furthest = partial.length;
+            retries = Retries::new(repository.attempts().max(2));
         }
-        tokio::time::sleep(pause(failures - 1)).await;
+        if let Err(error) = repository.wait_to_retry(&mut retries, failure).await {
+            return Ok((partial, Err(error)));
+        }
     }
-    Ok((partial, last_error))
+    Ok((partial, Ok(())))
 }
 
 fn verify_download(
@@ -251,7 +252,7 @@ async fn download_range(
     blob: &Descriptor,
     mut partial: Partial,
     progress: &(dyn Fn(u64) + Send + Sync),
-) -> Result<(Partial, Result<(), RegistryError>), RegistryError> {
+) -> Result<(Partial, Result<(), Failure>), RegistryError> {
     let (response, is_resumed) = match repository.blob(&blob.digest, partial.length).await {
         Ok(answer) => answer,
         Err(error) => return Ok((partial, Err(error))),
@@ -270,7 +271,7 @@ async fn append_body(
     mut body: impl Body<Data = Bytes, Error = hyper::Error> + Unpin,
     limits: &TransferLimits,
     progress: &(dyn Fn(u64) + Send + Sync),
-) -> Result<(Partial, Result<(), RegistryError>), RegistryError> {
+) -> Result<(Partial, Result<(), Failure>), RegistryError> {
     let began = Instant::now();
     let initial_length = partial.length;
     let mut length = partial.length;
@@ -278,7 +279,7 @@ async fn append_body(
     let broken =
         |cause: String| RegistryError::Unreachable(format!("blob {}: {cause}", blob.digest));
 
-    let outcome = loop {
+    let outcome: Result<(), RegistryError> = loop {
         match tokio::time::timeout(limits.silence, body.frame()).await {
             Ok(None) if length < blob.size => {
                 break Err(broken("the download was interrupted".to_owned()));
@@ -305,5 +306,5 @@ async fn append_body(
         }
     };
 
-    Ok((writer.end().await?, outcome))
+    Ok((writer.end().await?, outcome.map_err(Failure::from)))
 }

@@ -34,6 +34,7 @@ mod metered;
 mod pax;
 mod pull;
 mod registry;
+mod sparse;
 mod store;
 mod tarball;
 mod tls;

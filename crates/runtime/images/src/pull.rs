@@ -40,8 +40,8 @@ use crate::{Error, io_error};
 
 /// Layers of one image that are fetched at a time; containerd's default.
 const PARALLEL_LAYERS: usize = 3;
-/// The maximum number of layers, as in Docker; overlayfs supports few more.
-const MAX_LAYERS: usize = 127;
+/// The maximum number of layers that overlayfs can stack.
+const MAX_LAYERS: usize = 500;
 /// The maximum nesting of image indexes.
 const MAX_NESTING: u32 = 4;
 /// Partial downloads are deleted after this time.
@@ -307,7 +307,12 @@ impl Puller {
         let open = |host| {
             Repository::new(host, registry, &reference.repository, credentials, &options.loopback)
         };
-        hosts.into_iter().map(open).collect()
+        let mut repositories = hosts.into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
+
+        for repository in repositories.iter_mut().rev().skip(1) {
+            repository.has_fallback = true;
+        }
+        Ok(repositories)
     }
 
     /// The stored image for a digest, if any, after tagging it with all `names`.

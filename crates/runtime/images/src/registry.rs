@@ -1,8 +1,8 @@
 //! The registry client for one repository on one host: the pull half of the OCI distribution
 //! specification, with token authentication.
 //!
-//! A request is retried, a bounded number of times, only where that helps and registries expect it:
-//! after a broken connection, 429 (honouring `Retry-After`) and 5xx.
+//! As in containerd, only the last host gets retries. An earlier one that fails transiently is
+//! skipped for the rest of the pull.
 //!
 //! Credentials are sent to the host itself and to the token service that it names. A redirect
 //! target gets an anonymous token at most.
@@ -10,17 +10,17 @@
 //! Invariant: a mirror gets the registry's credentials only with `forward_credentials` in its
 //! `hosts.toml`.
 
-use std::sync::Mutex;
+use std::collections::BTreeSet;
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{
-    ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue, RANGE, RETRY_AFTER, WWW_AUTHENTICATE,
-};
+use http::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue, RANGE, WWW_AUTHENTICATE};
 use http::{Method, StatusCode};
 use hyper::body::Incoming;
 use knarr_gostd_core::percent;
-use knarr_http_client::HostLoopback;
+use knarr_http_client::redirect::{Downgrade, origin, without_query};
+use knarr_http_client::{Answer, HostLoopback, Retries, is_transient_status, retry_after};
 use knarr_oci_core::challenge::{Challenge, TokenAnswer};
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::go_json;
@@ -29,14 +29,10 @@ use knarr_os::sync::lock;
 use tokio::sync::OnceCell;
 
 use crate::hosts::Host;
-use crate::transport::{Answer, Transport, body, origin, without_query};
+use crate::transport::{Transport, body};
 
-/// Attempts per request.
-pub(crate) const ATTEMPTS: u32 = 5;
-/// The first retry delay; it doubles each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// The longest `Retry-After` that is honoured.
-const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// Attempts per request to the last host.
+const ATTEMPTS: u32 = 5;
 /// The maximum number of characters shown of a registry's error message.
 const MAX_MESSAGE: usize = 300;
 /// The maximum size of a manifest, as the specification recommends.
@@ -89,15 +85,10 @@ impl RegistryError {
     pub(crate) fn is_transient(&self) -> bool {
         match self {
             RegistryError::Unreachable(_) => true,
-            RegistryError::Status(code, _) => matches!(code, 408 | 429 | 500..),
+            RegistryError::Status(code, _) => is_transient_status(*code),
             _ => false,
         }
     }
-}
-
-/// The delay before retry number `attempt`, from 0.
-pub(crate) fn pause(attempt: u32) -> Duration {
-    FIRST_PAUSE * 2_u32.pow(attempt.min(8))
 }
 
 /// A repository on a host.
@@ -118,9 +109,13 @@ pub(crate) struct Repository {
     authorization: Mutex<Option<HeaderValue>>,
     /// The anonymous token of the host that this one last redirected to.
     redirect_token: Mutex<Option<(Origin, HeaderValue)>>,
+    /// Whether another host is tried after this one.
+    pub(crate) has_fallback: bool,
+    /// The error for which this host is skipped.
+    outage: OnceLock<RegistryError>,
 }
 
-type Origin = Option<(String, String)>;
+type Origin = Option<String>;
 
 /// The host that sent an authentication challenge.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -130,21 +125,24 @@ enum Challenger {
 }
 
 /// A failed attempt, with the server's `Retry-After`.
-struct Failure {
+pub(crate) struct Failure {
     error: RegistryError,
+    /// The status of the response, unless that came from the token service.
+    status: Option<StatusCode>,
     retry_after: Option<Duration>,
 }
 
 impl From<RegistryError> for Failure {
     fn from(error: RegistryError) -> Self {
-        Failure { error, retry_after: None }
+        Failure { error, status: None, retry_after: None }
     }
 }
 
 impl Failure {
     async fn of(method: &Method, path: &str, answer: Answer) -> Self {
-        let retry_after = retry_after(&answer);
-        Failure { error: response_error(method, path, answer).await, retry_after }
+        let status = Some(answer.response.status());
+        let retry_after = retry_after(answer.response.headers());
+        Failure { error: response_error(method, path, answer).await, status, retry_after }
     }
 }
 
@@ -184,6 +182,8 @@ impl Repository {
             foreign_url: None,
             authorization: Mutex::new(None),
             redirect_token: Mutex::new(None),
+            has_fallback: false,
+            outage: OnceLock::new(),
             host,
         })
     }
@@ -230,7 +230,22 @@ impl Repository {
 
     /// Resolves a tag to a digest with HEAD, if the registry supports that.
     pub(crate) async fn resolve(&self, tag: &str) -> Result<Option<String>, RegistryError> {
-        let answer = self.request(&Method::HEAD, &format!("manifests/{tag}"), &accept()).await?;
+        let path = format!("manifests/{tag}");
+        let mut method = Method::HEAD;
+        let mut retries = Retries::new(self.attempts());
+        let answer = loop {
+            let failure = match self.request(&method, &path, &accept()).await {
+                Ok(answer) => break answer,
+                Err(failure) => failure,
+            };
+            if method == Method::HEAD && failure.status == Some(StatusCode::FORBIDDEN) {
+                // The reason, such as a rule for client addresses, is in the body.
+                method = Method::GET;
+            } else {
+                self.wait_to_retry(&mut retries, failure).await?;
+            }
+        };
+
         let digest = answer.response.headers().get("docker-content-digest");
         let digest = digest.and_then(|value| value.to_str().ok());
         Ok(digest.filter(|text| knarr_oci_core::reference::is_digest(text)).map(str::to_owned))
@@ -272,7 +287,7 @@ impl Repository {
         &self,
         digest: &str,
         from: u64,
-    ) -> Result<(http::Response<Incoming>, bool), RegistryError> {
+    ) -> Result<(http::Response<Incoming>, bool), Failure> {
         let mut headers = HeaderMap::new();
         if from > 0 {
             let range = HeaderValue::try_from(format!("bytes={from}-")).expect("digits and ASCII");
@@ -287,49 +302,70 @@ impl Repository {
         Ok((answer.response, is_resumed))
     }
 
-    /// Fetches a whole document, and retries if the connection breaks.
+    /// Fetches a whole document, and retries transient failures.
     async fn fetch_document(
         &self,
         path: &str,
         headers: &HeaderMap,
         limit: usize,
     ) -> Result<(HeaderMap, Bytes), RegistryError> {
-        let mut attempt = 0;
+        let mut retries = Retries::new(self.attempts());
         loop {
-            let answer = self.request(&Method::GET, path, headers).await?;
-            let headers = answer.response.headers().clone();
-            match body(answer.response, limit, path).await {
-                Err(error) if error.is_transient() && attempt + 1 < ATTEMPTS => {
-                    tokio::time::sleep(pause(attempt)).await;
-                    attempt += 1;
-                }
-                read => return read.map(|bytes| (headers, bytes)),
+            let attempt = async {
+                let response = self.request(&Method::GET, path, headers).await?.response;
+                let headers = response.headers().clone();
+                Ok::<_, Failure>((headers, body(response, limit, path).await?))
+            };
+            match attempt.await {
+                Ok(document) => return Ok(document),
+                Err(failure) => self.wait_to_retry(&mut retries, failure).await?,
             }
         }
     }
 
-    /// Sends a request, and retries transient failures.
+    /// The number of attempts that a request to this host gets.
+    pub(crate) fn attempts(&self) -> u32 {
+        if self.has_fallback { 1 } else { ATTEMPTS }
+    }
+
+    /// Waits for the next attempt, or returns the failure's error if there is none.
+    pub(crate) async fn wait_to_retry(
+        &self,
+        retries: &mut Retries,
+        failure: Failure,
+    ) -> Result<(), RegistryError> {
+        if !failure.error.is_transient() {
+            return Err(failure.error);
+        }
+        if retries.wait(failure.retry_after).await {
+            return Ok(());
+        }
+
+        if self.has_fallback {
+            self.outage.get_or_init(|| failure.error.clone());
+        }
+        Err(failure.error)
+    }
+
+    /// Makes one attempt, unless the host is skipped.
     async fn request(
         &self,
         method: &Method,
         path: &str,
         headers: &HeaderMap,
-    ) -> Result<Answer, RegistryError> {
-        let url = self.url(path).await;
-        let mut attempt = 0;
-        loop {
-            let Failure { error, retry_after } =
-                match self.send_authorized(method, &url, headers).await {
-                    Ok(answer) if answer.response.status().is_success() => return Ok(answer),
-                    Ok(answer) => Failure::of(method, path, answer).await,
-                    Err(failure) => failure,
-                };
+    ) -> Result<Answer, Failure> {
+        if let Some(error) = self.outage.get() {
+            return Err(error.clone().into());
+        }
 
-            attempt += 1;
-            if !error.is_transient() || attempt == ATTEMPTS {
-                return Err(error);
-            }
-            tokio::time::sleep(retry_after.unwrap_or(pause(attempt - 1))).await;
+        let url = self.url(path).await;
+        // A blob is verified by its digest, but only TLS protects the resolution of a tag.
+        let downgrade =
+            if path.starts_with("blobs/") { Downgrade::Allow } else { Downgrade::Refuse };
+        let answer = self.send_authorized(method, &url, headers, downgrade).await?;
+        match answer.response.status().is_success() {
+            true => Ok(answer),
+            false => Err(Failure::of(method, path, answer).await),
         }
     }
 
@@ -339,10 +375,13 @@ impl Repository {
         method: &Method,
         url: &str,
         headers: &HeaderMap,
+        downgrade: Downgrade,
     ) -> Result<Answer, Failure> {
         let cached = lock(&self.authorization).clone();
-        let mut answer =
-            self.transport.send(method, url, &with_authorization(headers, cached)).await?;
+        let mut answer = self
+            .transport
+            .send(method, url, &with_authorization(headers, cached), downgrade)
+            .await?;
 
         let is_same_origin = |answer: &Answer| origin(&answer.url) == origin(url);
         if is_challenge(&answer)
@@ -352,12 +391,12 @@ impl Repository {
             *lock(&self.authorization) = Some(authorization.clone());
             answer = self
                 .transport
-                .send(method, url, &with_authorization(headers, Some(authorization)))
+                .send(method, url, &with_authorization(headers, Some(authorization)), downgrade)
                 .await?;
         }
 
         match is_challenge(&answer) && !is_same_origin(&answer) {
-            true => self.send_with_anonymous_token(method, answer, headers).await,
+            true => self.send_with_anonymous_token(method, answer, headers, downgrade).await,
             false => Ok(answer),
         }
     }
@@ -368,6 +407,7 @@ impl Repository {
         method: &Method,
         mut answer: Answer,
         headers: &HeaderMap,
+        downgrade: Downgrade,
     ) -> Result<Answer, Failure> {
         let url = answer.url.clone();
         let target = origin(&answer.url);
@@ -375,7 +415,8 @@ impl Repository {
         let cached = lock(&self.redirect_token).clone().filter(|(issuer, _)| *issuer == target);
         if let Some((_, token)) = cached {
             let headers = with_authorization(headers, Some(token));
-            answer = self.transport.send_without_host_headers(method, &url, &headers).await?;
+            answer =
+                self.transport.send_without_host_headers(method, &url, &headers, downgrade).await?;
         }
         if !is_challenge(&answer) || origin(&answer.url) != target {
             return Ok(answer);
@@ -387,7 +428,12 @@ impl Repository {
         *lock(&self.redirect_token) = Some((target, token.clone()));
         Ok(self
             .transport
-            .send_without_host_headers(method, &url, &with_authorization(headers, Some(token)))
+            .send_without_host_headers(
+                method,
+                &url,
+                &with_authorization(headers, Some(token)),
+                downgrade,
+            )
             .await?)
     }
 
@@ -413,48 +459,62 @@ impl Repository {
                 Challenge::Basic if basic.is_some() => return Ok(basic),
                 Challenge::Basic => {}
                 Challenge::Bearer { realm, service, scope } => {
-                    if answer.url.starts_with("https:") && !realm.starts_with("https:") {
-                        let text = format!(
-                            "the token service does not use TLS: {}",
-                            without_query(&realm)
-                        );
-                        return Err(RegistryError::Broken(text).into());
-                    }
-                    let url = self.token_url(&realm, &service, &scope);
-                    return self.fetch_token(&url, basic, challenger).await.map(Some);
+                    let url = self.token_url(&realm, &service, &scope, challenger);
+                    let is_downgrade =
+                        answer.url.starts_with("https:") && !url.starts_with("https:");
+                    let has_credentials = basic.is_some() || self.transport.has_authorization();
+                    let credentials = match challenger {
+                        Challenger::Host if !is_downgrade => {
+                            Some(with_authorization(&HeaderMap::new(), basic))
+                        }
+                        Challenger::Host if has_credentials => {
+                            return Err(plain_realm_error(&realm).into());
+                        }
+                        _ => None,
+                    };
+                    return self.fetch_token(&url, credentials).await.map(Some);
                 }
             }
         }
         Ok(None)
     }
 
-    fn token_url(&self, realm: &str, service: &str, scope: &str) -> String {
-        let usual = format!("repository:{}:pull", self.name);
-        let scope = if scope.is_empty() { &usual } else { scope };
+    fn token_url(&self, realm: &str, service: &str, scope: &str, challenger: Challenger) -> String {
         let sign = if realm.contains('?') { '&' } else { '?' };
-        let service = percent::encode(service, "/:");
-        let scope = percent::encode(scope, "/:");
-        format!("{realm}{sign}service={service}&scope={scope}")
+        let mut url = format!("{realm}{sign}service={}", percent::encode(service, "/:"));
+
+        // As containerd: each scope of the challenge, and that of the repository. Another host
+        // may know the repository by another name.
+        let pull_scope = format!("repository:{}:pull", self.name);
+        let mut scopes: BTreeSet<&str> = scope.split_whitespace().collect();
+        if scopes.is_empty() || (challenger == Challenger::Host && self.foreign_url.is_none()) {
+            scopes.insert(&pull_scope);
+        }
+        for scope in scopes {
+            url.push_str("&scope=");
+            url.push_str(&percent::encode(scope, "/:"));
+        }
+        url
     }
 
-    /// Fetches a bearer token.
+    /// Fetches a bearer token. Without `credentials`, the host's headers are withheld too.
     async fn fetch_token(
         &self,
         url: &str,
-        basic: Option<HeaderValue>,
-        challenger: Challenger,
+        credentials: Option<HeaderMap>,
     ) -> Result<HeaderValue, Failure> {
         let method = &Method::GET;
-        let headers = &with_authorization(&HeaderMap::new(), basic);
-        let answer = match challenger {
-            Challenger::Host => self.transport.send(method, url, headers).await?,
-            Challenger::RedirectTarget => {
-                self.transport.send_without_host_headers(method, url, headers).await?
+        let downgrade = Downgrade::Refuse;
+        let answer = match credentials {
+            Some(headers) => self.transport.send(method, url, &headers, downgrade).await?,
+            None => {
+                let headers = HeaderMap::new();
+                self.transport.send_without_host_headers(method, url, &headers, downgrade).await?
             }
         };
 
         if !answer.response.status().is_success() {
-            let Failure { error, retry_after } = Failure::of(method, "token", answer).await;
+            let Failure { error, retry_after, .. } = Failure::of(method, "token", answer).await;
             let error = match error {
                 error if error.is_transient() => error,
                 RegistryError::NotFound(why) | RegistryError::Status(400..500, why) => {
@@ -462,7 +522,7 @@ impl Repository {
                 }
                 other => other,
             };
-            return Err(Failure { error, retry_after });
+            return Err(Failure { error, status: None, retry_after });
         }
 
         let bytes = body(answer.response, MAX_TOKEN, "the token").await?;
@@ -474,6 +534,14 @@ impl Repository {
             .ok_or_else(|| RegistryError::Broken("the response has no token".into()))?;
         Ok(header(format!("Bearer {token}"))?)
     }
+}
+
+fn plain_realm_error(realm: &str) -> RegistryError {
+    RegistryError::Broken(format!(
+        "the token service does not use TLS: {}; give the registry an https:// realm, or pull \
+         without credentials",
+        without_query(realm)
+    ))
 }
 
 fn is_challenge(answer: &Answer) -> bool {
@@ -498,16 +566,12 @@ fn accept() -> HeaderMap {
     HeaderMap::from_iter([(ACCEPT, types)])
 }
 
-/// Parses `Retry-After`, given in seconds.
-fn retry_after(answer: &Answer) -> Option<Duration> {
-    let seconds = answer.response.headers().get(RETRY_AFTER)?.to_str().ok()?.trim().parse().ok()?;
-    Some(Duration::from_secs(seconds).min(MAX_PAUSE))
-}
-
 /// Converts an error response, with the registry's message.
 async fn response_error(method: &Method, path: &str, answer: Answer) -> RegistryError {
     let Answer { response, url } = answer;
     let status = response.status();
+    let delay =
+        retry_after(response.headers()).map(|delay| format!("; retry after {}s", delay.as_secs()));
 
     let text = body(response, MAX_COMPLAINT, "an error").await.unwrap_or_default();
     let tree: knarr_json_core::Value = serde_json::from_slice(&text).unwrap_or_default();
@@ -522,6 +586,8 @@ async fn response_error(method: &Method, path: &str, answer: Answer) -> Registry
             let code = status.as_u16();
             RegistryError::Denied(format!("authorization failed: {code} from {detail}"))
         }
-        status => RegistryError::Status(status.as_u16(), detail),
+        status => {
+            RegistryError::Status(status.as_u16(), format!("{detail}{}", delay.unwrap_or_default()))
+        }
     }
 }

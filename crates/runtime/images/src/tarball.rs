@@ -1,8 +1,8 @@
 //! Reads the entries of a tar stream, with a limit on header size.
 //!
-//! The library decodes single headers. Framing and extension headers (GNU long names, PAX records)
-//! are done here, as Go's `archive/tar` does them: an extension may claim any length, and a PAX
-//! record may override an entry's size, which decides where the next header is.
+//! The library decodes the names in a header. Numbers, framing and extension headers (GNU long
+//! names, PAX records) are done here, as Go's `archive/tar` does them: an extension may claim any
+//! length, and a PAX record may override an entry's size, which decides where the next header is.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -12,11 +12,12 @@ use std::os::unix::ffi::OsStringExt;
 use tar::{EntryType, Header};
 
 use crate::pax;
+use crate::sparse::Sparse;
 
-const BLOCK: usize = 512;
+pub(crate) const BLOCK: usize = 512;
 
 /// The maximum size of an extension header, which holds one entry's paths, links and attributes.
-const MAX_EXTENSION: u64 = 1 << 20;
+pub(crate) const MAX_EXTENSION: u64 = 1 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -33,7 +34,9 @@ pub(crate) enum Kind {
 pub(crate) struct Entry {
     pub(crate) path: OsString,
     pub(crate) kind: Kind,
+    /// The length of the contents in the stream.
     pub(crate) size: u64,
+    pub(crate) sparse: Option<Sparse>,
     pub(crate) mode: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
@@ -48,9 +51,10 @@ struct Extensions {
     path: Option<Vec<u8>>,
     link: Option<Vec<u8>>,
     pax: BTreeMap<String, Vec<u8>>,
+    sparse: Option<Sparse>,
 }
 
-fn bad(why: impl Into<String>) -> io::Error {
+pub(crate) fn bad(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
 
@@ -109,10 +113,36 @@ fn read_header(stream: &mut impl Read) -> io::Result<Option<Header>> {
     let header = Header::from_byte_slice(&block).clone();
     // The checksum is computed with spaces in its own field.
     block[CHECKSUM].fill(b' ');
-    match header.cksum()? == block.iter().copied().map(u32::from).sum::<u32>() {
+    let unsigned: i64 = block.iter().copied().map(i64::from).sum();
+    // Some old tools sum signed bytes.
+    let signed: i64 = block.iter().map(|byte| i64::from(byte.cast_signed())).sum();
+    match numeric(&header.as_old().cksum).is_ok_and(|sum| sum == unsigned || sum == signed) {
         true => Ok(Some(header)),
         false => Err(bad("a header has a wrong checksum")),
     }
+}
+
+/// Parses a numeric field: octal digits, of which there may be none, or GNU's base 256.
+fn numeric(field: &[u8]) -> io::Result<i64> {
+    let number = match field {
+        [first @ 0x80..=0xff, rest @ ..] => {
+            // The bits after the marker are in two's complement.
+            let high = i64::from((*first << 1).cast_signed() >> 1);
+            rest.iter().try_fold(high, |sum, byte| Some(sum.checked_mul(256)? + i64::from(*byte)))
+        }
+        _ => {
+            let text = String::from_utf8_lossy(field);
+            let digits = text.trim_matches([' ', '\0']).split('\0').next().unwrap_or_default();
+            digits
+                .chars()
+                .try_fold(0_i64, |sum, digit| Some(sum * 8 + i64::from(digit.to_digit(8)?)))
+        }
+    };
+    number.ok_or_else(|| bad("a header has an invalid number"))
+}
+
+fn to_size(number: i64) -> io::Result<u64> {
+    u64::try_from(number).map_err(|_| bad("a size is negative"))
 }
 
 /// Passes the next `size` bytes to `read`, then skips to the next header.
@@ -144,7 +174,7 @@ impl Extensions {
     /// Reads the contents of an extension header.
     fn read(&mut self, header: &Header, stream: &mut impl Read) -> io::Result<()> {
         let kind = header.entry_type();
-        let size = header.entry_size()?;
+        let size = to_size(numeric(&header.as_old().size)?)?;
         if size > MAX_EXTENSION {
             return Err(bad("an extension header is too long"));
         }
@@ -159,6 +189,8 @@ impl Extensions {
             self.link = text(&bytes);
         } else if kind.is_pax_local_extensions() {
             let records = pax::records(&bytes).ok_or_else(|| bad("a PAX header is malformed"))?;
+            self.sparse = Sparse::from_records(&records)?;
+
             // An empty value leaves the header's field in force; an attribute may be empty.
             let set =
                 records.into_iter().filter(|(key, value)| !value.is_empty() || key.contains('.'));
@@ -168,50 +200,45 @@ impl Extensions {
     }
 
     fn entry(mut self, header: &Header) -> io::Result<Entry> {
-        if self.pax.keys().any(|key| key.starts_with("GNU.sparse"))
-            || header.entry_type().is_gnu_sparse()
-        {
-            return Err(bad("sparse files are not supported"));
-        }
+        let fields = header.as_old();
+        let sparse_name = self.pax.remove("GNU.sparse.name");
+        let sparse_name = sparse_name.filter(|name| self.sparse.is_some() && !name.is_empty());
+        let path = sparse_name.or(self.pax.remove("path")).or(self.path.take());
+        let path = path.unwrap_or_else(|| header.path_bytes().to_vec());
 
-        let path = self.pax.remove("path").or(self.path.take());
         let link = self.pax.remove("linkpath").or(self.link.take());
         let link = link.or_else(|| header.link_name_bytes().map(|name| name.to_vec()));
-        let kind = kind_of(header.entry_type(), OsString::from_vec(link.unwrap_or_default()))?;
-
-        let size = match self.number("size")? {
-            // Only files have contents, whatever size another entry states.
-            _ if kind != Kind::File => 0,
-            Some(size) => u64::try_from(size).map_err(|_| bad("a size is negative"))?,
-            None => header.entry_size()?,
+        let kind = match fields.linkflag {
+            // The V7 format has no type for directories.
+            [0] if path.ends_with(b"/") => Kind::Dir,
+            _ => kind_of(header.entry_type(), OsString::from_vec(link.unwrap_or_default()))?,
         };
 
-        let id = |from_pax: Option<i64>, from_header: u64| {
-            let id = match from_pax {
-                Some(id) => u32::try_from(id).ok(),
-                None => u32::try_from(from_header).ok(),
-            };
-            id.ok_or_else(|| bad("a user or group id is out of range"))
+        // Only files have contents, whatever size another entry states.
+        let size = if kind == Kind::File { self.number("size", &fields.size)? } else { 0 };
+        let id = |number: i64| {
+            u32::try_from(number).map_err(|_| bad("a user or group id is out of range"))
         };
 
         Ok(Entry {
-            path: OsString::from_vec(path.unwrap_or_else(|| header.path_bytes().to_vec())),
+            path: OsString::from_vec(path),
             kind,
-            size,
-            mode: header.mode()? & 0o7777,
-            uid: id(self.number("uid")?, header.uid()?)?,
-            gid: id(self.number("gid")?, header.gid()?)?,
-            mtime: self.number("mtime")?.unwrap_or(i64::try_from(header.mtime()?).unwrap_or(0)),
+            size: to_size(size)?,
+            sparse: self.sparse.take(),
+            mode: (numeric(&fields.mode)? & 0o7777) as u32,
+            uid: id(self.number("uid", &fields.uid)?)?,
+            gid: id(self.number("gid", &fields.gid)?)?,
+            mtime: self.number("mtime", &fields.mtime)?,
             xattrs: self.xattrs(),
         })
     }
 
-    /// Parses a numeric PAX record, truncating any fraction of a second.
-    fn number(&self, key: &str) -> io::Result<Option<i64>> {
-        let Some(value) = self.pax.get(key) else { return Ok(None) };
+    /// Parses a PAX record, truncating any fraction of a second, or else the header's field.
+    fn number(&self, key: &str, field: &[u8]) -> io::Result<i64> {
+        let Some(value) = self.pax.get(key) else { return numeric(field) };
         let text = std::str::from_utf8(value).unwrap_or_default();
         let whole = text.split('.').next().unwrap_or_default();
-        whole.parse().map(Some).map_err(|_| bad(format!("{key} is not a number")))
+        whole.parse().map_err(|_| bad(format!("{key} is not a number")))
     }
 
     /// The extended attributes that an image may set, which excludes overlayfs's own.
@@ -237,6 +264,32 @@ fn kind_of(kind: EntryType, link: OsString) -> io::Result<Kind> {
         EntryType::Link => Kind::HardLink(link),
         EntryType::Fifo => Kind::Fifo,
         EntryType::Char | EntryType::Block => Kind::Device,
+        // containerd refuses this type too.
+        EntryType::GNUSparse => {
+            return Err(bad("a sparse file needs the PAX format: use tar --format=posix"));
+        }
         other => return Err(bad(format!("entry type {:?} is not supported", other.as_byte()))),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numeric_fields_are_parsed_like_go() {
+        let cases: [(&[u8], Option<i64>); 8] = [
+            (b"\0\0\0\0", Some(0)),
+            (b"\0 644 \0", Some(0o644)),
+            (b"12\x0034", Some(0o12)),
+            (b"\x80\x01\x00", Some(256)),
+            (b"\xff\xff\x00", Some(-256)),
+            (b"\x80\x80\0\0\0\0\0\0\0", None),
+            (b"-1", None),
+            (b"8", None),
+        ];
+        for (field, expected) in cases {
+            assert_eq!(numeric(field).ok(), expected, "{field:?}");
+        }
+    }
 }

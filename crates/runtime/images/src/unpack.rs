@@ -2,8 +2,8 @@
 //!
 //! The stream is untrusted before its digest is verified, and its author may be malicious even
 //! after that. Every path is resolved with the layer's directory as the root, so symbolic links and
-//! absolute paths cannot escape it. Names with `..` are rejected, because no legitimate tool writes
-//! them. Device nodes are skipped: every container gets its own /dev.
+//! absolute paths cannot escape it. A `..` in a name is resolved lexically, and rejected at the
+//! root. Device nodes are skipped: every container gets its own /dev.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -84,7 +84,8 @@ fn clean(name: &OsStr) -> io::Result<PathBuf> {
         match part {
             Component::Normal(part) => clean.push(part),
             Component::CurDir | Component::RootDir => {}
-            _ => return Err(bad(path, "the name has \"..\"")),
+            Component::ParentDir if clean.pop() => {}
+            _ => return Err(bad(path, "the name leads out of the layer")),
         }
     }
     Ok(clean)
@@ -237,9 +238,11 @@ impl Layer {
         entry: &Entry,
         data: &mut dyn Read,
     ) -> io::Result<()> {
+        // Holes count, because a copy of the file may fill them.
+        let size = entry.sparse.as_ref().map_or(entry.size, |sparse| sparse.size);
         self.left = self
             .left
-            .checked_sub(entry.size)
+            .checked_sub(size)
             .ok_or_else(|| bad(Path::new(name), "the layer is too large"))?;
 
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::NOFOLLOW;
@@ -247,7 +250,9 @@ impl Layer {
         let fd = rustix::fs::openat(parent, name, flags | OFlags::CLOEXEC, mode)?;
         let mut file = std::fs::File::from(fd.try_clone()?);
 
-        if io::copy(data, &mut file)? != entry.size {
+        if let Some(sparse) = &entry.sparse {
+            sparse.write(data, &mut file)?;
+        } else if io::copy(data, &mut file)? != entry.size {
             return Err(bad(Path::new(name), "the file is truncated"));
         }
         file.flush()?;

@@ -1,7 +1,9 @@
 //! Tests the image formats that Go's tools write and containerd accepts.
 
 use std::fs;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
+use std::process::Command;
 
 use knarr_json_core::{Value, json};
 
@@ -155,4 +157,105 @@ async fn foreign_layer_is_fetched_from_its_urls_without_credentials() {
     fixture.puller.pull(&registry("layer?v=1").name("a:1"), &as_user()).await.unwrap();
     let asked = elsewhere.asked("");
     assert!(asked.iter().all(|(request, _)| request.header("authorization").is_empty()));
+}
+
+fn single_layer(layer: Vec<u8>) -> Image {
+    Image::of(&[layer], |_| (), |_| ())
+}
+
+/// An empty file, with an edit to its header.
+fn edited(name: &str, edit: impl Fn(&mut tar::OldHeader)) -> Vec<u8> {
+    let mut header = tar::Header::from_byte_slice(&tar_of(name, b"")[..512]).clone();
+    edit(header.as_old_mut());
+    header.set_cksum();
+    header.as_bytes().to_vec()
+}
+
+/// containerd 2.1.9 unpacks the first three. The last is from Go's `archive/tar`.
+#[tokio::test]
+async fn blank_numbers_inner_dot_dot_and_v7_directories_are_accepted() {
+    let layer = [
+        edited("uid", |header| header.uid.fill(0)),
+        edited("mtime", |header| header.mtime.fill(0)),
+        entry("f", &[("path", b"a/x/../f")], 1, b"1"),
+        edited("d", |header| {
+            header.name[1] = b'/';
+            header.linkflag = [0];
+        }),
+    ];
+
+    let fixture = fixture();
+    let top = fixture.top_layer(single_layer(layer.concat())).await;
+    assert_eq!(fs::metadata(top.join("uid")).unwrap().uid(), 0);
+    assert_eq!(fs::metadata(top.join("mtime")).unwrap().mtime(), 0);
+    assert!(top.join("a/f").is_file() && !top.join("a/x").exists());
+    assert!(top.join("d").is_dir());
+}
+
+#[tokio::test]
+async fn sparse_files_from_gnu_tar_keep_their_contents_and_holes() {
+    let fixture = fixture();
+    let source = fixture.dir.path().join("holes");
+    let file = fs::File::create(&source).unwrap();
+    file.set_len(4 << 20).unwrap();
+    file.write_all_at(b"one", 1 << 20).unwrap();
+    file.write_all_at(b"two", 2 << 20).unwrap();
+
+    for version in ["0.0", "0.1", "1.0"] {
+        let mut tar = Command::new("tar");
+        tar.args(["--format=posix", "--sparse-version", version, "-cSf", "-", "holes"]);
+        let layer = tar.current_dir(fixture.dir.path()).output().unwrap().stdout;
+
+        let unpacked = fixture.top_layer(single_layer(layer)).await.join("holes");
+        assert!(fs::read(&unpacked).unwrap() == fs::read(&source).unwrap(), "{version}");
+        assert!(fs::metadata(&unpacked).unwrap().blocks() < 1024, "{version}");
+    }
+}
+
+#[tokio::test]
+async fn sparse_file_must_fit_its_data_its_size_and_the_limit() {
+    for (size, map, reason) in [
+        ("1099511627776", "0,2", "too large"),
+        ("9", "8,2", "malformed"),
+        ("9", "1,1,1,1", "malformed"),
+        ("9", "18446744073709551615,2", "malformed"),
+        ("9", "0,1", "malformed"),
+        ("9", "0,3", "malformed"),
+        ("9", "0,2,4", "malformed"),
+    ] {
+        let pax = [("GNU.sparse.size", size.as_bytes()), ("GNU.sparse.map", map.as_bytes())];
+        let error = fixture().pull(single_layer(entry("a", &pax, 2, b"12"))).await.unwrap_err();
+        assert!(error.to_string().contains(reason), "{map}: {error}");
+    }
+}
+
+/// containerd 2.1.9 unpacks the first two. Its decoder limits the window to 512 MiB.
+#[tokio::test]
+async fn zstd_may_start_with_a_skippable_frame_and_have_a_long_window() {
+    let tar = tar_of("a", b"1");
+    // RFC 8878: a frame with one raw block.
+    let frame = |window_log: u8| {
+        let mut frame = vec![0x28, 0xb5, 0x2f, 0xfd, 0, (window_log - 10) << 3];
+        frame.extend_from_slice(&((tar.len() << 3) | 1).to_le_bytes()[..3]);
+        frame.extend_from_slice(&tar);
+        frame
+    };
+    let skippable = vec![0x50, 0x2a, 0x4d, 0x18, 1, 0, 0, 0, 7];
+    let set_diff_id = |config: &mut Value| config["rootfs"]["diff_ids"] = json!([digest(&tar)]);
+
+    for (layer, is_accepted) in
+        [([skippable, frame(20)].concat(), true), (frame(28), true), (frame(30), false)]
+    {
+        let pulled = fixture().pull(Image::of(&[layer], set_diff_id, |_| ())).await;
+        assert_eq!(pulled.is_ok(), is_accepted, "{pulled:?}");
+    }
+}
+
+/// containerd 2.1.9 pulls it.
+#[tokio::test]
+async fn image_may_have_more_layers_than_docker_builds() {
+    let fixture = fixture();
+    let image = Image::of(&vec![tar_of("a", b"1"); 131], |_| (), |_| ());
+    let id = fixture.pull(image).await.unwrap().id;
+    assert_eq!(fixture.store.unpacked(&id).unwrap().rootfs.lower.len(), 131);
 }

@@ -268,11 +268,11 @@ async fn manifest_size_and_layer_count_are_limited_before_fetching_blobs() {
     let fake = Fake::serve(|_| Reply::ok(vec![b' '; (4 << 20) + 1]));
     let why = fixture.refused(&fake.name("a:1")).await.to_string();
     assert!(why.contains("is longer than 4194304 bytes"), "{why}");
-    let many: Vec<(&str, &[u8])> = vec![("x", b"1"); 128];
+    let many: Vec<(&str, &[u8])> = vec![("x", b"1"); 501];
     let image = Image::new(&many);
     let fake = Fake::serve(move |request| image.reply(request));
     let why = fixture.refused(&fake.name("a:1")).await.to_string();
-    assert!(why.contains("128 layers"), "{why}");
+    assert!(why.contains("501 layers"), "{why}");
     assert!(fake.asked("blobs").is_empty());
 }
 

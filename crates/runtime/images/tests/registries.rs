@@ -206,3 +206,142 @@ async fn empty_credentials_are_not_sent() {
     let options = PullOptions { credentials: AuthConfig::parse(":"), ..PullOptions::default() };
     fixture.puller.pull(&fake.name("a:1"), &options).await.unwrap();
 }
+
+impl Fixture {
+    fn use_mirror(&self, mirror: &Fake, origin: &Fake) {
+        let server = origin.address;
+        self.hosts_toml(&format!("server = 'http://{server}'\n[host.'http://{}']", mirror.address));
+    }
+
+    /// Serves the registry of [`IMAGE`] over TLS, and configures the secret header `x-key` for it.
+    fn serve_tls(&self, script: impl Fn(&Request) -> Reply + Send + Sync + 'static) {
+        let identity = Signed { certificate: SELF_SIGNED.into(), key: KEY.into() };
+        let tls = server_config(&identity, Clients::Anyone).unwrap();
+        let address = Fake::serve_with(Some(tls), script).address;
+        let settings = "skip_verify = true\n[header]\nx-key = 's3cret'";
+        self.hosts_toml(&format!("server = 'https://{address}'\n{settings}"));
+    }
+}
+
+fn assert_got_no_credentials(fake: &Fake) {
+    assert!(!fake.asked("").is_empty());
+    for (request, _) in fake.asked("") {
+        assert_eq!([request.header("authorization"), request.header("x-key")], ["", ""]);
+    }
+}
+
+/// containerd 2.1.9 sends a mirror that answers 503 nine requests for six layers.
+#[tokio::test]
+async fn failing_mirror_gets_one_request_per_pull() {
+    // Status 0 is not HTTP, so the connection fails.
+    for status in [503, 429, 0] {
+        let fixture = fixture();
+        let image = Image::new(&["a", "b", "c", "d", "e", "f"].map(|name| (name, name.as_bytes())));
+        let mirror = Fake::serve(move |_| Reply::of(status));
+        fixture.use_mirror(&mirror, &Fake::serve(move |request| image.reply(request)));
+
+        fixture.pull_as_user(IMAGE).await.unwrap();
+        assert_eq!(mirror.asked("/v2/").len(), 1, "{status}");
+    }
+}
+
+#[tokio::test]
+async fn interrupted_download_is_resumed_from_the_mirror() {
+    let fixture = fixture();
+    let registry = open_registry();
+    // Only the layer is longer.
+    let mirror = Fake::serve(move |request| registry(request).cut(1000));
+    fixture.use_mirror(&mirror, &Fake::serve(|_| Reply::of(404)));
+    fixture.pull_as_user(IMAGE).await.unwrap();
+}
+
+/// containerd 2.1.9 reports the exhausted quota within a second.
+#[tokio::test]
+async fn request_is_retried_at_one_level_and_not_after_a_long_retry_after() {
+    let image = Image::new(&[("one", b"1")]);
+    for part in ["/manifests/", image.layers[0].as_str()] {
+        for (seconds, attempts) in [("0", 5), ("21600", 1)] {
+            let served = image.clone();
+            let limited = part.to_owned();
+            let fake = Fake::serve(move |request| match request.path.contains(&limited) {
+                true => Reply::of(429).with("Retry-After", seconds),
+                false => served.reply(request),
+            });
+
+            let error = fixture().refused(&fake.name("a:1")).await.to_string();
+            assert!(error.contains("429 Too Many Requests"), "{error}");
+            assert!(error.contains(&format!("retry after {seconds}")), "{error}");
+            assert_eq!(fake.asked(part).len(), attempts);
+        }
+    }
+}
+
+/// containerd 2.1.9 follows the redirect of the blobs.
+#[tokio::test]
+async fn only_blobs_may_be_redirected_to_plain_http() {
+    let fixture = fixture();
+    let storage = Fake::serve(open_registry());
+    let address = storage.address;
+    let redirect = |part: &'static str| {
+        let registry = open_registry();
+        fixture.serve_tls(move |request| match request.header("authorization") {
+            BASIC if request.path.contains(part) => {
+                Reply::of(307).with("Location", format!("http://{address}{}", request.path))
+            }
+            BASIC => registry(request),
+            _ => Reply::of(401).with("WWW-Authenticate", "Basic"),
+        });
+    };
+
+    redirect("/manifests/");
+    assert!(fixture.pull_as_user(IMAGE).await.unwrap_err().contains("redirects to plain HTTP"));
+
+    redirect("/blobs/");
+    fixture.pull_as_user(IMAGE).await.unwrap();
+    assert_got_no_credentials(&storage);
+}
+
+/// containerd 2.1.9 completes the anonymous pull.
+#[tokio::test]
+async fn plain_http_token_service_is_used_only_without_credentials() {
+    let fixture = fixture();
+    let tokens = Fake::serve(token_registry(""));
+    let challenge = format!(r#"Bearer realm="http://{}/token""#, tokens.address);
+    let registry = open_registry();
+    fixture.serve_tls(move |request| match request.header("authorization") {
+        "Bearer t0ken" => registry(request),
+        _ => Reply::of(401).with("WWW-Authenticate", challenge.clone()),
+    });
+
+    assert!(fixture.pull_as_user(IMAGE).await.unwrap_err().contains("does not use TLS"));
+    fixture.puller.pull(IMAGE, &PullOptions::default()).await.unwrap();
+    assert_got_no_credentials(&tokens);
+}
+
+/// containerd 2.1.9 pulls with both challenges.
+#[tokio::test]
+async fn token_is_requested_for_each_scope_and_for_the_repository() {
+    for scope in ["repository:b:pull repository:a:pull", "repository:b:pull"] {
+        let registry = token_registry("");
+        let fake = Fake::serve(move |request| {
+            let mut reply = registry(request);
+            if reply.status == 401 {
+                reply.headers[0].1 += &format!(r#",scope="{scope}""#);
+            }
+            reply
+        });
+
+        fixture().puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
+        let expected = "/token?service=&scope=repository:a:pull&scope=repository:b:pull";
+        assert_eq!(fake.asked("/token")[0].0.path, expected);
+    }
+}
+
+#[tokio::test]
+async fn forbidden_head_is_repeated_as_get_for_its_reason() {
+    let body = r#"{"errors": [{"message": "client with IP '192.0.2.1' is not allowed access"}]}"#;
+    let fake = Fake::serve(move |_| Reply { status: 403, ..Reply::ok(body) });
+    let error = fixture().refused(&fake.name("a:1")).await.to_string();
+    assert!(error.ends_with("client with IP '192.0.2.1' is not allowed access"), "{error}");
+    assert_eq!(fake.asked("/manifests/").len(), 2);
+}
