@@ -241,7 +241,8 @@ fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
     });
 }
 
-/// An OIDC issuer, an authentication webhook and an authorization webhook.
+/// An OIDC issuer, an authentication webhook and an authorization webhook. The issuer needs a
+/// User-Agent, redirects its `jwks_uri` and pads its modulus, which kube-apiserver 1.34 accepts.
 const OTHERS: &str = r#"
 import base64, http.server, json, ssl, subprocess, sys
 
@@ -251,7 +252,8 @@ issuer = "https://127.0.0.1:8443"
 def key():
     openssl = ["openssl", "rsa", "-in", folder + "/issuer.pem", "-noout", "-modulus"]
     modulus = subprocess.run(openssl, capture_output=True, check=True).stdout.decode().strip()
-    modulus = base64.urlsafe_b64encode(bytes.fromhex(modulus.split("=")[1])).decode().rstrip("=")
+    modulus = bytes.fromhex("00" + modulus.split("=")[1])
+    modulus = base64.urlsafe_b64encode(modulus).decode().rstrip("=")
     return {"kty": "RSA", "kid": "1", "use": "sig", "alg": "RS256", "n": modulus, "e": "AQAB"}
 
 class Others(http.server.BaseHTTPRequestHandler):
@@ -261,17 +263,21 @@ class Others(http.server.BaseHTTPRequestHandler):
     def send(self, code, body):
         self.send_response(code)
         self.send_header("content-length", str(len(body)))
-        self.send_header("location", issuer + "/claims")
+        self.send_header("location", issuer + ("/keys" if self.path == "/jwks" else "/claims"))
         self.end_headers()
         self.wfile.write(body)
 
     def do_GET(self):
+        if not self.headers["user-agent"]:
+            return self.send(403, b"")
+        if self.path == "/jwks":
+            return self.send(302, b"")
         if self.path == "/claims" and self.headers["authorization"] == "Bearer open":
             return self.send(200, open(folder + "/claims", "rb").read())
         if self.path in ("/claims", "/moved"):
             return self.send(302 if self.path == "/moved" else 401, b"")
         keys = self.path == "/keys"
-        self.answer({"keys": [key()]} if keys else {"issuer": issuer, "jwks_uri": issuer + "/keys"})
+        self.answer({"keys": [key()]} if keys else {"issuer": issuer, "jwks_uri": issuer + "/jwks"})
 
     def do_POST(self):
         review = json.loads(self.rfile.read(int(self.headers["content-length"])))
@@ -330,7 +336,7 @@ fn oidc_and_webhooks_authenticate_and_authorize_requests() {
         renew_issuer(machine);
         let (_others, ca) = machine.serve("others", OTHERS, "IP:127.0.0.1");
         write(machine, "webhook.yaml", &webhook(&ca));
-        let _server = serve(
+        let server = serve(
             machine,
             "--oidc-issuer-url https://127.0.0.1:8443 --oidc-client-id knarr \
              --oidc-groups-claim groups --oidc-ca-file @cert.pem \
@@ -346,12 +352,13 @@ fn oidc_and_webhooks_authenticate_and_authorize_requests() {
         let ann = token(machine, &claims("knarr", now + 600));
         let who = bearer(machine, &ann, "auth whoami").success();
         assert!(who.contains("https://127.0.0.1:8443#ann") && who.contains("staff"), "{who}");
-        let late = claims("knarr", now - 600);
+        let late = claims("knarr", now - 5);
         let elsewhere = claims("else", now + 600);
         for other in [token(machine, &late), token(machine, &elsewhere), format!("{ann}x")] {
             let refused = bearer(machine, &other, "get configmaps").failure();
             assert!(refused.contains("You must be logged in"), "{refused}");
         }
+        server.line("the reason", |line| line.contains("ExpiredSignature"));
 
         // Distributed claims are fetched only from the source that the token names.
         let mut far = claims("knarr", now + 600);

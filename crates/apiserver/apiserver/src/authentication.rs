@@ -1,26 +1,31 @@
 //! Authentication of external bearer tokens: OIDC/JWT issuers and the TokenReview webhook.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use http::Request;
+use http::header::AUTHORIZATION;
 use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::jwk::Jwk;
+use jsonwebtoken::jwk::{AlgorithmParameters, Jwk};
 use jsonwebtoken::{Algorithm, DecodingKey, Header, Validation};
 use knarr_api_core::User;
 use knarr_auth_core::{Authenticator, ClaimSource};
+use knarr_http_client::redirect::Downgrade;
+use knarr_http_client::{BoxError, ExternalClient, ExternalOptions, with_causes};
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
-use knarr_pki::PkiError;
+use knarr_pki::{PkiError, Trust};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::ttl_cache::Remembered;
-use crate::webhooks::{ConfiguredWebhook, Webhooks};
+use crate::webhooks::{ConfiguredWebhook, read};
 
 /// The TTL of the token cache, as upstream's.
 const REMEMBERED: Duration = Duration::from_secs(10);
@@ -31,8 +36,14 @@ const NOT_OF_THIS_KEY: [ErrorKind; 3] =
     [ErrorKind::InvalidSignature, ErrorKind::InvalidKeyFormat, ErrorKind::InvalidAlgorithm];
 /// The maximum number of distributed claim signers cached per issuer.
 const MAX_OTHERS: usize = 8;
-/// The webhook's timeout.
+/// The timeout of a request to the webhook or an issuer.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// Limits on the warnings about an issuer's refused tokens, which anyone can send.
+const WARNING_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_WARNING_CHARS: usize = 500;
+/// Google's tokens may omit the scheme of `iss`. Upstream allows that for no other issuer.
+const GOOGLE_ISSUER: &str = "https://accounts.google.com";
+const GOOGLE_HOST: &str = "accounts.google.com";
 
 /// Authenticators for tokens that the cluster did not issue.
 #[derive(Default)]
@@ -60,6 +71,8 @@ pub(crate) struct Authentication {
     issuers: Vec<Arc<Issuer>>,
     webhook: Option<(ConfiguredWebhook, Duration)>,
     users: Remembered<Option<User>>,
+    /// The issuers with a recent warning.
+    warned: Remembered<()>,
 }
 
 struct Issuer {
@@ -73,7 +86,7 @@ struct Issuer {
 struct Signer {
     issuer: knarr_auth_core::Issuer,
     algorithms: Vec<Algorithm>,
-    client: Webhooks,
+    client: OnceLock<ExternalClient>,
     /// The keys fetched so far.
     keys: ArcSwap<Vec<Jwk>>,
     /// When the keys were last fetched. Held during a fetch; only requests that need new keys wait
@@ -103,7 +116,7 @@ impl Authentication {
             Some((config, ttl)) => Some((ConfiguredWebhook::new(&config)?, ttl)),
             None => None,
         };
-        Ok(Self { issuers, webhook, users: Remembered::default() })
+        Ok(Self { issuers, webhook, users: Remembered::default(), warned: Remembered::default() })
     }
 
     /// Ensures that every issuer's keys have been fetched.
@@ -128,8 +141,7 @@ impl Authentication {
         let mut issuers = self.issuers.iter();
         if let Some(issuer) = issuers.find(|it| it.authenticator.issuer.url == claimed) {
             let user = issuer.user(token).await.map(with_authenticated_group);
-            let user =
-                user.inspect_err(|error| debug!(issuer = claimed, why = %error, "a token")).ok()?;
+            let user = user.inspect_err(|error| self.log_refusal(&claimed, error)).ok()?;
             self.users.put(token, Some(user.clone()), REMEMBERED);
             return Some(user);
         }
@@ -144,6 +156,16 @@ impl Authentication {
                 warn!(why = %error, "failed to authenticate a token with the webhook");
                 None
             }
+        }
+    }
+
+    fn log_refusal(&self, issuer: &str, error: &str) {
+        let why: String = error.chars().take(MAX_WARNING_CHARS).collect();
+        if self.warned.get(issuer).is_some() {
+            debug!(issuer, ?why, "refused an OIDC token");
+        } else {
+            self.warned.put(issuer, (), WARNING_INTERVAL);
+            warn!(issuer, ?why, "refused an OIDC token");
         }
     }
 }
@@ -161,7 +183,23 @@ fn with_authenticated_group(mut user: User) -> User {
 fn unverified_issuer(token: &str) -> Option<String> {
     let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
     let claims: Value = serde_json::from_slice(&claims).ok()?;
-    Some(claims["iss"].as_str()?.to_owned())
+    match claims["iss"].as_str()? {
+        GOOGLE_HOST => Some(GOOGLE_ISSUER.to_owned()),
+        issuer => Some(issuer.to_owned()),
+    }
+}
+
+/// Some issuers encode RSA parameters with leading zero bytes. Go accepts those; aws-lc does not.
+fn decoding_key(key: &Jwk) -> Option<DecodingKey> {
+    let AlgorithmParameters::RSA(rsa) = &key.algorithm else {
+        return DecodingKey::from_jwk(key).ok();
+    };
+
+    let integer = |text: &str| -> Option<Vec<u8>> {
+        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+        Some(bytes.into_iter().skip_while(|byte| *byte == 0).collect())
+    };
+    Some(DecodingKey::from_rsa_raw_components(&integer(&rsa.n)?, &integer(&rsa.e)?))
 }
 
 async fn review(webhook: &ConfiguredWebhook, token: &str) -> Result<Option<User>, String> {
@@ -205,8 +243,7 @@ impl Issuer {
     /// Fetches a distributed claim from its source.
     async fn resolve(&self, source: &ClaimSource) -> Result<Value, String> {
         let ClaimSource { claim, endpoint, access_token } = source;
-        let ca = self.signer.issuer.certificate_authority.clone().into();
-        let answer = self.signer.client.get(endpoint, ca, access_token).await;
+        let answer = self.signer.fetch(endpoint, access_token).await;
         let answer = answer.map_err(|error| format!("distributed claim {claim:?}: {error}"))?;
 
         let token = str::from_utf8(&answer).map_err(|error| error.to_string())?.trim();
@@ -252,7 +289,7 @@ impl Signer {
         Arc::new(Self {
             issuer,
             algorithms,
-            client: Webhooks::default(),
+            client: OnceLock::new(),
             keys,
             last_fetch: Mutex::default(),
         })
@@ -306,9 +343,43 @@ impl Signer {
     }
 
     async fn get(&self, url: &str) -> Result<Value, String> {
-        let ca = self.issuer.certificate_authority.clone().into();
-        let body = self.client.get(url, ca, "").await.map_err(|why| format!("{url}: {why}"))?;
+        let body = self.fetch(url, "").await.map_err(|why| format!("{url}: {why}"))?;
         serde_json::from_slice(&body).map_err(|error| format!("{url}: {error}"))
+    }
+
+    /// Sends a GET, with a bearer token unless that is empty.
+    async fn fetch(&self, url: &str, token: &str) -> Result<Bytes, String> {
+        match tokio::time::timeout(PATIENCE, self.exchange(url, token)).await {
+            Ok(body) => body.map_err(|error| with_causes(&*error)),
+            Err(_) => Err("context deadline exceeded".to_owned()),
+        }
+    }
+
+    async fn exchange(&self, url: &str, token: &str) -> Result<Bytes, BoxError> {
+        let client = self.client()?;
+        let mut request = Request::get(url).body(Bytes::new())?;
+        let response = if token.is_empty() {
+            client.send(request, Downgrade::Refuse).await?.response
+        } else {
+            // An access token goes only to the URL that the issuer has signed.
+            request.headers_mut().insert(AUTHORIZATION, format!("Bearer {token}").parse()?);
+            client.send_once(request).await?
+        };
+        read(response).await
+    }
+
+    fn client(&self) -> Result<&ExternalClient, PkiError> {
+        if let Some(client) = self.client.get() {
+            return Ok(client);
+        }
+
+        let trust = match self.issuer.certificate_authority.as_str() {
+            "" => Trust::System,
+            ca => Trust::Bundle(ca),
+        };
+        let tls = knarr_pki::client_config(trust, None)?;
+        let options = ExternalOptions::new("--oidc-ca-file or issuer.certificateAuthority");
+        Ok(self.client.get_or_init(|| ExternalClient::new(tls, options)))
     }
 
     /// Verifies a token and returns its claims.
@@ -333,14 +404,19 @@ impl Signer {
     fn verify(&self, token: &str, header: &Header) -> Option<Result<Value, String>> {
         let mut rules = Validation::new(header.alg);
         rules.set_audience(&self.issuer.audiences);
-        rules.set_issuer(&[&self.issuer.url]);
+        match self.issuer.url.as_str() {
+            GOOGLE_ISSUER => rules.set_issuer(&[GOOGLE_ISSUER, GOOGLE_HOST]),
+            url => rules.set_issuer(&[url]),
+        }
         rules.set_required_spec_claims(&["exp", "iss", "aud"]);
         rules.validate_nbf = true;
+        // As upstream, the minute of leeway applies to `nbf` but not to `exp`.
+        rules.reject_tokens_expiring_in_less_than = rules.leeway;
 
         let keys = self.keys.load();
         let is_candidate = |key: &&Jwk| header.kid.is_none() || key.common.key_id == header.kid;
         for key in keys.iter().filter(is_candidate) {
-            let Ok(key) = DecodingKey::from_jwk(key) else { continue };
+            let Some(key) = decoding_key(key) else { continue };
             match jsonwebtoken::decode::<Value>(token, &key, &rules) {
                 Ok(token) => return Some(Ok(token.claims)),
                 // Another key, perhaps of another type, may have signed it.
@@ -349,5 +425,18 @@ impl Signer {
             }
         }
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_google_may_omit_the_scheme_of_its_issuer() {
+        for (claimed, expected) in [(GOOGLE_HOST, GOOGLE_ISSUER), ("id.example", "id.example")] {
+            let claims = URL_SAFE_NO_PAD.encode(json!({"iss": claimed}).to_string());
+            assert_eq!(unverified_issuer(&format!("a.{claims}.b")).unwrap(), expected);
+        }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use futures_util::future::join_all;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
+use http::header::{CONTENT_TYPE, HOST};
 use http::{Request, Uri};
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -26,9 +26,6 @@ use rustls::pki_types::ServerName;
 const MAX_ANSWER: usize = 8 << 20;
 /// The client cache is cleared at this size, which drops those of deleted webhooks.
 const MAX_CLIENTS: usize = 256;
-
-/// The timeout of a GET.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -67,22 +64,6 @@ impl Webhooks {
         let code = response.status().as_u16();
         let body = read_body(response, MAX_ANSWER).await?;
         Ok(WebhookResponse { code, body })
-    }
-
-    /// Sends a GET, with a bearer token unless that is empty. Redirects are not followed.
-    pub(crate) async fn get(&self, url: &str, ca: Bytes, token: &str) -> Result<Bytes, String> {
-        let exchange = async {
-            let url: Uri = url.parse()?;
-            let client = self.client(url.host().unwrap_or_default(), ca)?;
-            let mut request = Request::get(url);
-            if !token.is_empty() {
-                request = request.header(AUTHORIZATION, format!("Bearer {token}"));
-            }
-            read(client.request(request.body(Full::default())?).await?).await
-        };
-        let answer = tokio::time::timeout(PATIENCE, exchange).await;
-        let late = |_| Err("context deadline exceeded".into());
-        answer.unwrap_or_else(late).map_err(|error: Failure| reason(&*error, url))
     }
 
     fn client(&self, name: &str, ca: Bytes) -> Result<Pool, Failure> {
@@ -150,7 +131,7 @@ impl ConfiguredWebhook {
 }
 
 /// The body of a successful response.
-async fn read(response: http::Response<Incoming>) -> Result<Bytes, Failure> {
+pub(crate) async fn read(response: http::Response<Incoming>) -> Result<Bytes, Failure> {
     let code = response.status();
     let body = read_body(response, MAX_ANSWER).await?;
     match code.is_success() {

@@ -183,6 +183,17 @@ mod tests {
         read(&format!("jwt: [{{{jwt}}}]\n")).map(|mut read| read.jwt.remove(0))
     }
 
+    /// kube-apiserver 1.34 accepts `"groups": null`.
+    #[test]
+    fn null_claim_means_no_groups_but_is_no_username() {
+        let jwt = "ISSUER, claimMappings: {USERNAME, groups: {claim: groups, prefix: 'g:'}}";
+        let authenticator = with(jwt).unwrap();
+
+        let user = authenticator.user(&knarr_json_core::json!({"sub": "ann", "groups": null}));
+        assert!(user.unwrap().groups.is_empty());
+        assert!(authenticator.user(&knarr_json_core::json!({"sub": null})).is_err());
+    }
+
     #[test]
     fn jwt_claims_are_mapped_to_a_user() {
         let claims = knarr_json_core::json!({"sub": "ann", "groups": "one", "teams": ["x", "", "y"],

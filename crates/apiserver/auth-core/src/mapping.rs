@@ -410,6 +410,7 @@ impl Source {
 
         match claims.get(name) {
             None => Err(invalid("claim not present")),
+            Some(Value::Null) => Ok(Vec::new()),
             Some(Value::Array(items)) => items.iter().map(with_prefix).collect(),
             Some(value) => Ok([with_prefix(value)?].into()),
         }

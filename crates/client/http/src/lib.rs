@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::CONTENT_LENGTH;
-use http::{Method, Request, Response, Version};
+use http::{Method, Request, Response, StatusCode, Version};
 use http_body_util::{BodyExt as _, Either, Empty};
 use hyper::body::{Body, Incoming};
 use hyper::service::service_fn;
@@ -29,6 +29,10 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(32);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time for a client to acknowledge the close of an idle connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The size of an HTTP/2 request's headers; upstream's value. A token may list hundreds of groups.
+const MAX_HEADER_BYTES: u32 = 1 << 20;
+/// The number of a request's headers. With HPACK, each can cost the client as little as one byte.
+const MAX_HEADERS: usize = 1024;
 
 /// A response extension: the connection accepts no further requests (GOAWAY in HTTP/2), and closes
 /// once the open ones are answered.
@@ -56,13 +60,15 @@ where
     let service = service_fn(move |request: Request<Incoming>| {
         let is_http2_head =
             request.method() == Method::HEAD && request.version() == Version::HTTP_2;
+        let is_within_limit = request.headers().len() <= MAX_HEADERS;
         let (request, unread) = LingeringBody::wrap(request);
         let open_request = requests.open();
         // Boxed, so that a watch's task does not keep the handler's memory until it ends.
-        let response = Box::pin(handle(request));
+        let response = is_within_limit.then(|| Box::pin(handle(request)));
         let close_sender = close_sender.clone();
 
         async move {
+            let Some(response) = response else { return Ok(too_many_headers().map(Either::Right)) };
             let response = response.await;
             if response.extensions().get::<CloseConnection>().is_some() {
                 close_sender.notify_one();
@@ -84,6 +90,7 @@ where
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     builder.http2().timer(TokioTimer::new()).max_concurrent_streams(1000);
+    builder.http2().max_header_list_size(MAX_HEADER_BYTES);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(connection);
 
@@ -107,6 +114,12 @@ where
             connection.await
         }
     }
+}
+
+fn too_many_headers() -> Response<Empty<Bytes>> {
+    let mut response = Response::new(Empty::new());
+    *response.status_mut() = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+    response
 }
 
 /// The response to HEAD. hyper drops its body in HTTP/1 only; in HTTP/2 it is a protocol error.
@@ -256,5 +269,26 @@ mod tests {
         let rest = tokio::time::timeout(soon * 10, requests.until_idle(soon, never));
         let (rest, ()) = tokio::join!(biased; rest, async { drop(requests.open()) });
         assert!(rest.is_err(), "the connection was closed as unused");
+    }
+
+    /// kube-apiserver 1.34 accepts a token with 500 groups.
+    #[tokio::test]
+    async fn http2_headers_may_be_long_but_their_number_is_limited() {
+        let (client, server) = tokio::io::duplex(1 << 16);
+        let handle = |_| async { Response::new(Full::new(Bytes::new())) };
+        tokio::spawn(serve_connection(server, handle, std::future::pending()));
+        let handshake =
+            hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(client));
+        let (mut sender, connection) = handshake.await.unwrap();
+        tokio::spawn(connection);
+
+        for (count, length, status) in [(1, 17_000, 200), (1, 200_000, 200), (2_000, 1, 431)] {
+            let mut request = Request::get("http://node/");
+            for _ in 0..count {
+                request = request.header("authorization", "a".repeat(length));
+            }
+            let response = sender.send_request(request.body(Empty::<Bytes>::new()).unwrap()).await;
+            assert_eq!(response.unwrap().status().as_u16(), status);
+        }
     }
 }
