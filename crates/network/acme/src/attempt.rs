@@ -46,10 +46,9 @@ impl Issuer {
         let ordered = async {
             let account = account::load_or_create(self, &https).await?;
             self.publish_thumbprint(account.key_thumbprint()).await?;
-            order::order(&account, &wanted.hosts, &mut attempt.failed_hosts).await
+            order::order(&account, &https, &wanted.hosts, attempt).await
         };
         let (chain, key) = ordered.await.inspect_err(|_| attempt.retry_at = https.retry_at())?;
-        attempt.is_issued = true;
         self.store(wanted, (&chain, &key), "").await
     }
 

@@ -1,42 +1,61 @@
-//! The HTTPS client for the CA. It limits responses, and remembers a `Retry-After`.
+//! The HTTPS client for the CA. It limits responses, and remembers whether the last request
+//! may be repeated, which the ACME library's errors do not say.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::RETRY_AFTER;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
 use knarr_api_core::json::text;
-use knarr_http_client::{BoxError, Connector, Options, Pool, Proxy, read_body, with_causes};
+use knarr_http_client::redirect::Downgrade;
+use knarr_http_client::{
+    BoxError, ExternalClient, ExternalOptions, RequestError, Retries, is_transient_status,
+    read_body, retry_after,
+};
 use knarr_informer::now;
 use knarr_pki::{Trust, client_config};
 
 use crate::Config;
 
 const MAX_RESPONSE: usize = 256 << 10;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone)]
 pub(crate) struct Https {
-    pool: Pool,
+    client: ExternalClient,
     retry_at: Arc<AtomicI64>,
+    last_outcome: Arc<Mutex<Outcome>>,
+}
+
+#[derive(Default)]
+struct Outcome {
+    is_transient_failure: bool,
+    retry_after: Option<Duration>,
 }
 
 impl Https {
     pub(crate) fn new(config: &Config) -> Result<Self, BoxError> {
         let trust = config.authorities.as_deref().map_or(Trust::System, Trust::SystemAnd);
-        let options = Options {
-            connect_timeout: Some(CONNECT_TIMEOUT),
-            proxy: Proxy::from_environment(),
-            requires_tls: true,
-            ..Options::default()
-        };
-        let pool = Connector::new(client_config(trust, None)?, options).into_pool();
-        Ok(Self { pool, retry_at: Arc::default() })
+        let options = ExternalOptions::new("--acme-ca-file");
+        Ok(Self::with_client(ExternalClient::new(client_config(trust, None)?, options)))
+    }
+
+    pub(crate) fn with_client(client: ExternalClient) -> Self {
+        Self { client, retry_at: Arc::default(), last_outcome: Arc::default() }
+    }
+
+    /// Waits for another attempt, if the last request failed transiently. The caller must repeat
+    /// the request, because each needs a new nonce and signature.
+    pub(crate) async fn wait_to_retry(&self, retries: &mut Retries) -> bool {
+        let outcome = std::mem::take(&mut *self.last_outcome());
+        outcome.is_transient_failure && retries.wait(outcome.retry_after).await
+    }
+
+    fn last_outcome(&self) -> MutexGuard<'_, Outcome> {
+        self.last_outcome.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The end of the last error's `Retry-After`, in seconds since the Unix epoch; 0 without one.
@@ -46,44 +65,36 @@ impl Https {
 
     /// The URL of the terms of service in a directory; empty if it names none.
     pub(crate) async fn terms_of_service(&self, directory: &str) -> Result<String, BoxError> {
-        let agent = concat!("knarr/", env!("CARGO_PKG_VERSION"));
-        let request = Request::get(directory).header("user-agent", agent).body(Full::default())?;
+        let request = Request::get(directory).body(Bytes::new())?;
         let directory = serde_json::from_slice(self.send(request).await?.body());
         let directory = directory.map_err(|_| "--acme-directory is not an ACME directory")?;
         Ok(text(&directory, "/meta/termsOfService").to_owned())
     }
 
-    async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Bytes>, BoxError> {
-        let uri = request.uri().clone();
-        let response = self.pool.request(request).await.map_err(|error| {
-            let causes = with_causes(&error);
-            let is_unknown_ca = causes.contains("UnknownIssuer");
-            let remedy = if is_unknown_ca { "; for a private CA, set --acme-ca-file" } else { "" };
-            format!("failed to reach {uri}: {causes}{remedy}")
-        })?;
+    async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, BoxError> {
+        let answer = self.client.send(request, Downgrade::Refuse).await;
+        // This outcome also stands if the body breaks off.
+        let is_refused =
+            matches!(answer, Err(RequestError::Certificate(_) | RequestError::Redirect(_)));
+        *self.last_outcome() = Outcome { is_transient_failure: !is_refused, retry_after: None };
+        let response = answer.map_err(|error| format!("failed to reach the CA: {error}"))?.response;
 
         // Reading the body consumes the response.
         let mut head = Response::new(());
         *head.status_mut() = response.status();
         *head.headers_mut() = response.headers().clone();
 
-        let retry_after = head.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-        if !head.status().is_success()
-            && let Some(time) = retry_after.and_then(end_of)
-        {
+        let retry_after = retry_after(head.headers()).filter(|_| !head.status().is_success());
+        if let Some(delay) = retry_after {
+            let time = now().as_second().saturating_add_unsigned(delay.as_secs());
             self.retry_at.store(time, Ordering::Relaxed);
         }
 
         let body = read_body(response, MAX_RESPONSE).await?;
+        let is_transient_failure = is_transient_status(head.status().as_u16());
+        *self.last_outcome() = Outcome { is_transient_failure, retry_after };
         Ok(head.map(|()| body))
     }
-}
-
-/// The end of a `Retry-After`, which has seconds or a date.
-fn end_of(value: &str) -> Option<i64> {
-    let parser = jiff::fmt::rfc2822::DateTimeParser::new();
-    let date = || parser.parse_timestamp(value).ok().map(jiff::Timestamp::as_second);
-    value.parse::<u32>().ok().map(|seconds| now().as_second() + i64::from(seconds)).or_else(date)
 }
 
 impl HttpClient for Https {
@@ -95,22 +106,8 @@ impl HttpClient for Https {
         Box::pin(async move {
             let (head, body) = request.into_parts();
             let Ok(body) = body.collect().await;
-            let request = Request::from_parts(head, Full::new(body.to_bytes()));
+            let request = Request::from_parts(head, body.to_bytes());
             Ok(client.send(request).await.map_err(Error::Other)?.map(Full::new).into())
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The examples of RFC 9110, section 10.2.3.
-    #[test]
-    fn retry_after_has_seconds_or_a_date() {
-        assert_eq!(end_of("Fri, 31 Dec 1999 23:59:59 GMT"), Some(946_684_799));
-        let before = now().as_second();
-        assert!(end_of("120") >= Some(before + 120));
-        assert_eq!(end_of("soon"), None);
     }
 }

@@ -3,23 +3,28 @@
 
 use std::env;
 use std::io::{self, Read, Write};
+use std::path::Path;
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use knarr_gostd_core::hex;
 use knarr_gostd_core::percent;
-use knarr_http_client::{Connector, Options, Pool, Proxy};
+use knarr_http_client::redirect::{MAX_REDIRECTS, location, origin, without_query};
+use knarr_http_client::{
+    ExternalClient, ExternalOptions, RequestError, Retries, is_transient_status, retry_after,
+    with_causes,
+};
 use knarr_os::clock::now;
 use knarr_pki::Trust;
 use sha2::{Digest as _, Sha256};
 use tokio::runtime::{Builder, Runtime};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::Error;
 
@@ -31,7 +36,7 @@ const MAX_PARTS: usize = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum number of attempts after transient errors. The pauses add up to 16 seconds.
 const ATTEMPTS: u32 = 7;
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const CA_BUNDLE: &str = "AWS_CA_BUNDLE";
 /// The error codes that AWS's SDKs retry whatever the status.
 const TRANSIENT: [&str; 4] = ["InternalError", "RequestTimeout", "ServiceUnavailable", "SlowDown"];
 /// Maximum size of a response that is buffered.
@@ -46,14 +51,14 @@ struct Credentials {
 
 /// The location of an S3 object, with a client for it.
 pub struct Object {
-    /// Scheme and authority.
+    /// The endpoint. Its path is also the start of `path` and `bucket_path`.
     server: Uri,
     path: String,
     /// The path of the bucket; empty if its name is in the authority.
     bucket_path: String,
     key: String,
     credentials: Credentials,
-    client: Pool,
+    client: ExternalClient,
     runtime: Runtime,
 }
 
@@ -76,7 +81,8 @@ impl<'a> Call<'a> {
 
 /// A failed attempt.
 enum Failure {
-    Transient(io::Error),
+    /// With the server's `Retry-After`.
+    Transient(io::Error, Option<Duration>),
     Permanent(io::Error),
 }
 
@@ -92,26 +98,39 @@ impl Object {
             parts.ok_or_else(|| Error::S3(format!("{url} is not s3://BUCKET/KEY")))?;
 
         let credentials = Credentials::of_environment()?;
+        Self::new(endpoint, bucket, key, credentials).map(Some)
+    }
+
+    fn new(
+        endpoint: Option<&str>,
+        bucket: &str,
+        key: &str,
+        credentials: Credentials,
+    ) -> Result<Self, Error> {
         let (server, bucket_path) = locate(endpoint, &credentials.region, bucket);
-        let path = format!("{bucket_path}/{key}");
         let server: Uri =
             server.parse().map_err(|error| Error::S3(format!("{server}: {error}")))?;
-        if server.scheme().is_none() || server.authority().is_none() || server.path() != "/" {
+        if server.scheme().is_none() || server.authority().is_none() || server.query().is_some() {
             return Err(Error::S3(format!(
-                "invalid --endpoint-url {server}: expected https://HOST:PORT"
+                "invalid --endpoint-url {server}: expected https://HOST[:PORT][/PATH]"
             )));
         }
 
+        let prefix = percent::decode(server.path().trim_end_matches('/')).into_owned();
+        let bucket_path = format!("{prefix}{bucket_path}");
+        let path = format!("{bucket_path}/{key}");
+
+        let ca_bundle = env::var_os(CA_BUNDLE).filter(|file| !file.is_empty());
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        Ok(Some(Self {
+        Ok(Self {
             server,
             path: percent::encode(&path, "/"),
             bucket_path: percent::encode(&bucket_path, "/"),
             key: key.to_owned(),
             credentials,
-            client: client()?,
+            client: client(ca_bundle.as_deref().map(Path::new))?,
             runtime,
-        }))
+        })
     }
 
     /// Whether the object exists.
@@ -184,9 +203,10 @@ impl Object {
     /// outcome, and report an error in the body.
     fn fetch_text(&self, call: &Call<'_>) -> io::Result<String> {
         self.runtime.block_on(with_retries(async || {
-            let body = text(self.attempt(call).await?).await.map_err(Failure::Transient)?;
+            let body = text(self.attempt(call).await?).await;
+            let body = body.map_err(|error| Failure::Transient(error, None))?;
             match element(&body, "Code") {
-                Some(_) => Err(refused(StatusCode::OK, &body)),
+                Some(_) => Err(refused(StatusCode::OK, &body, None)),
                 None => Ok(body),
             }
         }))
@@ -197,16 +217,14 @@ impl Object {
     }
 
     async fn attempt(&self, call: &Call<'_>) -> Result<Response<Incoming>, Failure> {
-        let request = self.request(call).map_err(Failure::Permanent)?;
-        let response = timeout(TIMEOUT, self.client.request(request)).await;
-        let response = response.map_err(|elapsed| Failure::Permanent(elapsed.into()))?;
-        let response = response.map_err(|error| Failure::Transient(io::Error::other(error)))?;
-
+        let response = self.exchange(call).await?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
 
+        let delay = retry_after(response.headers());
+        let target = location(&self.server.to_string(), &response);
         let region = header(&response, "x-amz-bucket-region").map(str::to_owned);
         let body = text(response).await.unwrap_or_default();
         let region = region.as_deref().or(element(&body, "Region")).unwrap_or_default();
@@ -216,16 +234,46 @@ impl Object {
             let message = format!("the bucket is in another region: set AWS_REGION={region}");
             return Err(Failure::Permanent(io::Error::other(message)));
         }
-        Err(refused(status, &body))
+        if let Some(target) = target {
+            let message = format!(
+                "the server redirects to {}: if you trust that endpoint, set --endpoint-url",
+                without_query(&target)
+            );
+            return Err(Failure::Permanent(io::Error::other(message)));
+        }
+        Err(refused(status, &body, delay))
     }
 
-    fn request(&self, call: &Call<'_>) -> io::Result<Request<Full<Bytes>>> {
+    /// Follows 307 and 308 with a new signature, but only within the endpoint's origin: another one
+    /// would get the session token and the backup.
+    async fn exchange(&self, call: &Call<'_>) -> Result<Response<Incoming>, Failure> {
+        let mut path = self.path.clone();
+        for _ in 0..MAX_REDIRECTS {
+            let request = self.request(call, &path).map_err(Failure::Permanent)?;
+            let url = request.uri().to_string();
+            let response = self.client.send_once(request).await.map_err(|error| match error {
+                RequestError::Connection(_) => Failure::Transient(io::Error::other(error), None),
+                // A timeout has already taken five minutes.
+                _ => Failure::Permanent(io::Error::other(error)),
+            })?;
+
+            let keeps_method = matches!(response.status().as_u16(), 307 | 308);
+            let target = location(&url, &response).filter(|target| origin(target) == origin(&url));
+            match target.and_then(|target| target.parse::<Uri>().ok()) {
+                Some(target) if keeps_method => target.path().clone_into(&mut path),
+                _ => return Ok(response),
+            }
+        }
+        Err(Failure::Permanent(io::Error::other(format!("more than {MAX_REDIRECTS} redirects"))))
+    }
+
+    fn request(&self, call: &Call<'_>, path: &str) -> io::Result<Request<Bytes>> {
         let Call { method, query, headers, body } = call;
         let authority = self.server.authority().map(|authority| authority.as_str());
         let canonical = CanonicalRequest {
             method: method.as_str(),
             host: authority.unwrap_or_default(),
-            path: &self.path,
+            path,
             query: &query_text(query),
             body: &hex::encode(&Sha256::digest(body)),
             time: &now().strftime("%Y%m%dT%H%M%SZ").to_string(),
@@ -253,21 +301,22 @@ impl Object {
             request = request.header("content-md5", STANDARD.encode(md5::Md5::digest(body)));
         }
 
-        request.body(Full::new(body.clone())).map_err(io::Error::other)
+        request.body(body.clone()).map_err(io::Error::other)
     }
 }
 
 /// Repeats an attempt with exponential backoff.
 async fn with_retries<T>(attempt: impl AsyncFn() -> Result<T, Failure>) -> io::Result<T> {
-    let mut failures = 0;
+    let mut retries = Retries::new(ATTEMPTS);
     loop {
-        match attempt().await {
+        let (error, delay) = match attempt().await {
             Ok(result) => return Ok(result),
-            Err(Failure::Transient(_)) if failures + 1 < ATTEMPTS => {}
-            Err(Failure::Transient(error) | Failure::Permanent(error)) => return Err(error),
+            Err(Failure::Permanent(error)) => return Err(error),
+            Err(Failure::Transient(error, delay)) => (error, delay),
+        };
+        if !retries.wait(delay).await {
+            return Err(error);
         }
-        sleep(FIRST_PAUSE * (1 << failures)).await;
-        failures += 1;
     }
 }
 
@@ -286,11 +335,20 @@ fn locate(endpoint: Option<&str>, region: &str, bucket: &str) -> (String, String
     }
 }
 
-fn client() -> Result<Pool, Error> {
-    let tls = knarr_pki::client_config(Trust::System, None);
+/// A client that trusts the system's CAs and those in `ca_bundle`.
+fn client(ca_bundle: Option<&Path>) -> Result<ExternalClient, Error> {
+    let pem = ca_bundle.map(std::fs::read_to_string).transpose();
+    let pem = pem.map_err(|error| Error::S3(format!("failed to read {CA_BUNDLE}: {error}")))?;
+    let trust = pem.as_deref().map_or(Trust::System, Trust::SystemAnd);
+    let tls = knarr_pki::client_config(trust, None);
     let tls = tls.map_err(|error| Error::S3(format!("failed to configure TLS: {error}")))?;
-    let options = Options { proxy: Proxy::from_environment(), ..Options::default() };
-    Ok(Connector::new(tls, options).into_pool())
+
+    let options = ExternalOptions {
+        timeout: TIMEOUT,
+        requires_tls: false,
+        ..ExternalOptions::new(CA_BUNDLE)
+    };
+    Ok(ExternalClient::new(tls, options))
 }
 
 /// The signed parts of a request.
@@ -481,7 +539,7 @@ impl Read for Download {
                     self.piece = frame.into_data().unwrap_or_default();
                     self.received += self.piece.len() as u64;
                 }
-                Some(Err(error)) => self.resume(io::Error::other(error))?,
+                Some(Err(error)) => self.resume(io::Error::other(with_causes(&error)))?,
                 None => return Ok(0),
             }
         }
@@ -499,7 +557,7 @@ async fn text(answer: Response<Incoming>) -> io::Result<String> {
 }
 
 /// Converts an error response.
-fn refused(status: StatusCode, response: &str) -> Failure {
+fn refused(status: StatusCode, response: &str, delay: Option<Duration>) -> Failure {
     let code = element(response, "Code").unwrap_or(status.as_str());
     let message = element(response, "Message").or(status.canonical_reason()).unwrap_or_default();
     let kind = match status {
@@ -509,9 +567,8 @@ fn refused(status: StatusCode, response: &str) -> Failure {
     };
     let error = io::Error::new(kind, format!("S3 error {code}: {}", unescape(message)));
 
-    let is_busy = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
-    match is_busy || TRANSIENT.contains(&code) {
-        true => Failure::Transient(error),
+    match is_transient_status(status.as_u16()) || TRANSIENT.contains(&code) {
+        true => Failure::Transient(error, delay),
         false => Failure::Permanent(error),
     }
 }
@@ -651,22 +708,13 @@ mod tests {
             head.join("\n") + "\n"
         };
 
-        let placeholder = || "x".to_owned();
-        let object = Object {
-            server: server.parse().unwrap(),
-            path: "/b/k".to_owned(),
-            bucket_path: "/b".to_owned(),
-            key: "k".to_owned(),
-            credentials: Credentials {
-                id: placeholder(),
-                secret: placeholder(),
-                token: None,
-                region: placeholder(),
-            },
-            client: client().unwrap(),
-            runtime: Builder::new_current_thread().enable_all().build().unwrap(),
-        };
-        (object, std::thread::spawn(|| responses.into_iter().map(serve).collect()))
+        (object_at(&server), std::thread::spawn(|| responses.into_iter().map(serve).collect()))
+    }
+
+    fn object_at(endpoint: &str) -> Object {
+        let credentials =
+            Credentials { id: "x".into(), secret: "x".into(), token: None, region: "x".into() };
+        Object::new(Some(endpoint), "b", "k", credentials).unwrap()
     }
 
     const BEGUN: (&str, &str) = ("200 OK", "<Result><UploadId>1</UploadId></Result>");
@@ -751,5 +799,57 @@ mod tests {
     #[test]
     fn object_keys_are_percent_encoded_for_signing() {
         assert_eq!(percent::encode("/a b/ü+$.knarr", "/"), "/a%20b/%C3%BC%2B%24.knarr");
+    }
+
+    #[test]
+    fn endpoint_may_have_a_path() {
+        let object = object_at("https://s3.invalid/storage/v1/");
+        let request = object.request(&Call::new(Method::GET, &[]), &object.path).unwrap();
+        assert_eq!(request.uri().to_string(), "https://s3.invalid/storage/v1/b/k");
+        assert_eq!(object.bucket_path, "/storage/v1/b");
+    }
+
+    #[test]
+    fn redirect_is_followed_only_within_the_origin() {
+        let (object, requests) = scripted(&[("307 Moved\r\nlocation: /c/k?uploads=", ""), BEGUN]);
+        object.write().unwrap();
+        let request = requests.join().unwrap().remove(1);
+        assert!(request.starts_with("POST /c/k?uploads= ") && request.contains("Signature="));
+
+        let (other, _) = scripted(&[STORED]);
+        let head = format!("307 Moved\r\nlocation: {}", other.server);
+        let error = scripted(&[(head.as_str(), "")]).0.exists().unwrap_err().to_string();
+        assert!(error.contains(&format!("redirects to {}", other.server)), "{error}");
+    }
+
+    #[test]
+    fn private_ca_is_named_as_the_cause_and_trusted_from_a_bundle() {
+        let dns = vec!["localhost".into()];
+        let identity = knarr_pki::Identity { name: "s3".into(), dns, ..Default::default() };
+        let signed = knarr_pki::self_signed(&identity).unwrap();
+        let tls = knarr_pki::server_config(&signed, knarr_pki::Clients::Anyone).unwrap();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+
+        std::thread::spawn(move || {
+            for socket in listener.incoming().flatten() {
+                let connection = rustls::ServerConnection::new(tls.clone()).unwrap();
+                let mut stream = rustls::StreamOwned::new(connection, socket);
+                let lines = io::BufRead::lines(io::BufReader::new(&mut stream));
+                if lines.map_while(Result::ok).any(|line| line.is_empty()) {
+                    stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n").unwrap();
+                    stream.flush().unwrap();
+                }
+            }
+        });
+
+        let mut object = object_at(&format!("https://localhost:{port}"));
+        let error = object.exists().unwrap_err().to_string();
+        assert!(error.contains("UnknownIssuer") && error.ends_with(CA_BUNDLE), "{error}");
+
+        let bundle = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(bundle.path(), &signed.certificate).unwrap();
+        object.client = client(Some(bundle.path())).unwrap();
+        assert!(object.exists().unwrap());
     }
 }
