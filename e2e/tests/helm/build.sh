@@ -3,9 +3,14 @@ set -e
 mkdir -p root/bin root/tmp chart/templates repo
 cp "$1" "$(command -v busybox)" root/bin
 for program in sh cat sed; do ln -s busybox root/bin/$program; done
+# A mock of the plugin, at its place in klipper-helm's home directory.
+plugin=root/home/.local/share/helm/plugins/helm-mapkubeapis
+mkdir -p $plugin
+printf 'name: mapkubeapis\nversion: 0.1.0\ncommand: busybox echo mapped\n' >$plugin/plugin.yaml
 tar -C root -cf layer.tar .
 cat >config.json <<END
-{"architecture": "$(dpkg --print-architecture)", "os": "linux", "config": {"Env": ["PATH=/bin"]},
+{"architecture": "$(dpkg --print-architecture)", "os": "linux",
+ "config": {"Env": ["PATH=/bin", "HOME=/home"]},
  "rootfs": {"type": "layers", "diff_ids": ["sha256:$(sha256sum <layer.tar | cut -d' ' -f1)"]}}
 END
 echo '[{"Config": "config.json", "RepoTags": ["helm:1"], "Layers": ["layer.tar"]}]' >manifest.json

@@ -101,6 +101,8 @@ fn existing_release_keeps_its_objects_and_version(machine: &Machine) {
     machine.apply(&chart("old", json!({})).to_string());
     wait_until_applied(machine, "old");
     wait_for_text(machine, "old", "1.0.0 chart kept chart chart");
+    let log = machine.kubectl("logs -n kube-system job/helm-install-old");
+    assert!(log.contains("mapped old"), "{log}");
 
     // The API server refuses this name, which fails the upgrade.
     machine

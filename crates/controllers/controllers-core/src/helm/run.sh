@@ -3,6 +3,8 @@
 set -e
 action=$1
 shift
+# The plugins of the image, which HELM_DATA_HOME hides.
+plugins=$(helm env HELM_PLUGINS)
 export HELM_NAMESPACE="$TARGET_NAMESPACE" HELM_REGISTRY_CONFIG=/tmp/registry.json
 export HELM_CACHE_HOME=/tmp/cache HELM_CONFIG_HOME=/tmp/config HELM_DATA_HOME=/tmp/data
 timeout=--timeout=${TIMEOUT:-5m}
@@ -82,6 +84,11 @@ case $status in
     fi
     ;;
 esac
+# Helm cannot upgrade a release whose stored manifest has a removed API version.
+if [ "$status" = deployed ] && HELM_PLUGINS=$plugins helm mapkubeapis --help >/dev/null 2>&1; then
+    HELM_PLUGINS=$plugins helm mapkubeapis "$NAME" --namespace "$TARGET_NAMESPACE" ||
+        echo "failed to replace removed API versions in the release; trying the upgrade" >&2
+fi
 [ -n "$status" ] || set -- "$@" "--labels=$label"
 # Without any values, Helm reuses those of the release. That is right only for an adopted one.
 [ -n "$IS_FIRST_RUN" ] || set -- "$@" --reset-values
