@@ -20,7 +20,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use crate::Peers;
 use crate::blobs::digest_text;
 use crate::failures::Failures;
-use crate::registry::{Failure, RegistryError, Repository};
+use crate::registry::{Failure, RegistryError, Repository, failover_order};
 
 /// The most chunks buffered for the disk.
 const MAX_CHUNKS: usize = 32;
@@ -184,7 +184,9 @@ pub(crate) async fn download(
         urls.map(|url| Repository::foreign(url, &loopback)).collect::<Result<Vec<_>, _>>()?;
 
     let mut failed = Failures::default();
-    for repository in repositories.iter().chain(&foreign) {
+    let mut hosts = failover_order(repositories);
+    let mut foreign_hosts = foreign.iter();
+    while let Some(repository) = hosts.next().or_else(|| foreign_hosts.next()) {
         let (downloaded, outcome) =
             download_with_retries(repository, blob, partial, progress).await?;
         partial = downloaded;

@@ -32,7 +32,7 @@ use crate::download::{download, download_from_peer};
 use crate::failures::Failures;
 use crate::hosts::{Scheme, has_folder, hosts, hosts_of_registries};
 use crate::keyed_lock::Keyed;
-use crate::registry::{Document, RegistryError, Repository};
+use crate::registry::{Document, RegistryError, Repository, failover_order};
 use crate::store::{
     PullDir, StagedImage, Store, chains, folder_names, is_older, parse, retain_blob,
 };
@@ -375,7 +375,10 @@ async fn resolve(
     reference: &Reference,
 ) -> Result<Option<String>, RegistryError> {
     let mut failures = Failures::default();
-    for repository in repositories.iter().filter(|repository| repository.resolves()) {
+    for repository in failover_order(repositories) {
+        if !repository.resolves() {
+            continue;
+        }
         match repository.resolve(digest_or_tag(reference)).await {
             Ok(digest) => {
                 failures.log();
@@ -394,7 +397,7 @@ async fn resolve(
 
 async fn manifest(repositories: &[Repository], reference: &str) -> Result<Document, RegistryError> {
     let mut failures = Failures::default();
-    for repository in repositories {
+    for repository in failover_order(repositories) {
         match repository.manifest(reference).await {
             Ok(document) => return Ok(document),
             Err(error) => failures.add(repository, error),
@@ -485,7 +488,7 @@ impl Pull {
 
     async fn config(&self, config: &Descriptor) -> Result<Vec<u8>, RegistryError> {
         let mut failures = Failures::default();
-        for repository in &self.repositories {
+        for repository in failover_order(&self.repositories) {
             match repository.document(&config.digest, MAX_DOCUMENT as usize).await {
                 Ok(bytes) => return Ok(bytes.to_vec()),
                 Err(error) => failures.add(repository, error),

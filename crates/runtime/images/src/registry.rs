@@ -1,8 +1,8 @@
 //! The registry client for one repository on one host: the pull half of the OCI distribution
 //! specification, with token authentication.
 //!
-//! As in containerd, only the last host gets retries. An earlier one that fails transiently is
-//! skipped for the rest of the pull.
+//! As in containerd, only the last host gets retries. A host that fails transiently is tried after
+//! the others for the rest of the pull.
 //!
 //! Credentials are sent to the host itself and to the token service that it names. A redirect
 //! target gets an anonymous token at most.
@@ -11,7 +11,8 @@
 //! `hosts.toml`.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, OnceLock};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -111,8 +112,17 @@ pub(crate) struct Repository {
     redirect_token: Mutex<Option<(Origin, HeaderValue)>>,
     /// Whether another host is tried after this one.
     pub(crate) has_fallback: bool,
-    /// The error for which this host is skipped.
-    outage: OnceLock<RegistryError>,
+    /// Whether a request has ended with a transient error.
+    has_failed: AtomicBool,
+}
+
+/// The hosts to try for one request, those without a failure first. At the end, each failed mirror
+/// gets another attempt: in an air-gapped network it is the only source.
+pub(crate) fn failover_order(hosts: &[Repository]) -> impl Iterator<Item = &Repository> + Send {
+    let (failed, healthy): (Vec<_>, Vec<_>) = hosts.iter().partition(|host| host.has_failed());
+    // Lazy, so that it includes the failures of this request.
+    let failed_mirrors = hosts.iter().filter(|host| host.has_fallback && host.has_failed());
+    healthy.into_iter().chain(failed).chain(failed_mirrors)
 }
 
 type Origin = Option<String>;
@@ -183,7 +193,7 @@ impl Repository {
             authorization: Mutex::new(None),
             redirect_token: Mutex::new(None),
             has_fallback: false,
-            outage: OnceLock::new(),
+            has_failed: AtomicBool::new(false),
             host,
         })
     }
@@ -341,23 +351,21 @@ impl Repository {
             return Ok(());
         }
 
-        if self.has_fallback {
-            self.outage.get_or_init(|| failure.error.clone());
-        }
+        self.has_failed.store(true, Ordering::Relaxed);
         Err(failure.error)
     }
 
-    /// Makes one attempt, unless the host is skipped.
+    fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
+    /// Makes one attempt.
     async fn request(
         &self,
         method: &Method,
         path: &str,
         headers: &HeaderMap,
     ) -> Result<Answer, Failure> {
-        if let Some(error) = self.outage.get() {
-            return Err(error.clone().into());
-        }
-
         let url = self.url(path).await;
         // A blob is verified by its digest, but only TLS protects the resolution of a tag.
         let downgrade =

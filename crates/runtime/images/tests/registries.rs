@@ -345,3 +345,34 @@ async fn forbidden_head_is_repeated_as_get_for_its_reason() {
     assert!(error.ends_with("client with IP '192.0.2.1' is not allowed access"), "{error}");
     assert_eq!(fake.asked("/manifests/").len(), 2);
 }
+
+#[tokio::test]
+async fn mirror_that_is_the_only_source_survives_a_transient_error() {
+    // The requests are for the tag, the manifest, the configuration and the layer.
+    for failing_request in 0..4 {
+        let registry = open_registry();
+        let count = AtomicUsize::new(0);
+        let mirror = Fake::serve(move |request| {
+            let fails = count.fetch_add(1, Ordering::SeqCst) == failing_request;
+            if fails { Reply::of(503) } else { registry(request) }
+        });
+        let origin = Fake::serve(|_| Reply::of(502).with("Retry-After", "0"));
+
+        let fixture = fixture();
+        fixture.use_mirror(&mirror, &origin);
+        fixture.pull_as_user(IMAGE).await.unwrap();
+        assert_eq!(origin.asked("/v2/").len(), 5, "{failing_request}");
+    }
+}
+
+#[tokio::test]
+async fn registry_error_is_reported_before_that_of_a_failed_mirror() {
+    let fixture = fixture();
+    let mirror = Fake::serve(|_| Reply::of(503));
+    fixture.use_mirror(&mirror, &Fake::serve(|_| Reply::of(404)));
+
+    let error = fixture.refused(IMAGE).await.to_string();
+    assert!(error.starts_with("registry.example/a:1: not found; mirror "), "{error}");
+    assert_eq!(error.matches("status 503").count(), 1, "{error}");
+    assert_eq!(mirror.asked("/v2/").len(), 2);
+}
