@@ -12,7 +12,11 @@ use sha2::{Digest, Sha256};
 /// The largest document (index, manifest, configuration) read into memory.
 pub(crate) const MAX_DOCUMENT: u64 = 8 << 20;
 /// Limits a zstd decoder's window to 512 MiB, as containerd does.
-const MAX_ZSTD_WINDOW_LOG: u32 = 29;
+pub(crate) const MAX_ZSTD_WINDOW_LOG: u32 = 29;
+/// zstd's default limit of 128 MiB, which only `--long=28` and above exceed.
+pub(crate) const DEFAULT_ZSTD_WINDOW_LOG: u32 = 27;
+/// zstd's message for a window above the limit.
+pub(crate) const ZSTD_WINDOW_ERROR: &str = "Frame requires too much memory";
 
 /// Formats a hash as `sha256:…`.
 pub(crate) fn digest_text(hash: Sha256) -> String {
@@ -141,7 +145,15 @@ impl Blob {
 }
 
 /// Decompresses a gzip or zstd stream, detected by its first bytes.
-pub(crate) fn decompressed<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub(crate) fn decompressed<'a>(stream: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    decompressed_with_window(stream, MAX_ZSTD_WINDOW_LOG)
+}
+
+/// As [`decompressed`], with a zstd window of at most 2^`window_log` bytes.
+pub(crate) fn decompressed_with_window<'a>(
+    mut stream: impl Read + 'a,
+    window_log: u32,
+) -> io::Result<Box<dyn Read + 'a>> {
     let mut magic = Vec::new();
     stream.by_ref().take(4).read_to_end(&mut magic)?;
     let whole = io::Cursor::new(magic.clone()).chain(stream);
@@ -152,7 +164,7 @@ pub(crate) fn decompressed<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn
         // A zstd frame, or a skippable frame before one.
         [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
             let mut decoder = zstd::stream::read::Decoder::new(whole)?;
-            decoder.window_log_max(MAX_ZSTD_WINDOW_LOG)?;
+            decoder.window_log_max(window_log)?;
             Box::new(decoder)
         }
         _ => Box::new(whole),

@@ -27,7 +27,10 @@ use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tracing::warn;
 
-use crate::blobs::{MAX_DOCUMENT, decompressed};
+use crate::blobs::{
+    DEFAULT_ZSTD_WINDOW_LOG, MAX_DOCUMENT, MAX_ZSTD_WINDOW_LOG, ZSTD_WINDOW_ERROR,
+    decompressed_with_window,
+};
 use crate::download::{download, download_from_peer};
 use crate::failures::Failures;
 use crate::hosts::{Scheme, has_folder, hosts, hosts_of_registries};
@@ -606,10 +609,32 @@ impl Inner {
         }
     }
 
+    /// Only one layer at a time gets a long zstd window, which a few kilobytes of input can fill.
     fn unpack(&self, blob: &Path, diff_id: &str, chain: &str, stopped: Stop) -> Result<(), Error> {
+        static LONG_WINDOW: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
+        let attempt = |log| self.unpack_with_window(blob, diff_id, chain, stopped.clone(), log);
+        match attempt(DEFAULT_ZSTD_WINDOW_LOG) {
+            Err(error) if error.to_string().contains(ZSTD_WINDOW_ERROR) => {
+                let _exclusive = knarr_os::sync::lock(&LONG_WINDOW);
+                attempt(MAX_ZSTD_WINDOW_LOG)
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn unpack_with_window(
+        &self,
+        blob: &Path,
+        diff_id: &str,
+        chain: &str,
+        stopped: Stop,
+        window_log: u32,
+    ) -> Result<(), Error> {
         let refused = |error: io::Error| Error::Archive(format!("{diff_id}: {error}"));
         let file = std::fs::File::open(blob).map_err(refused)?;
-        let stream = decompressed(Stoppable(file, stopped)).map_err(refused)?;
+        let stream =
+            decompressed_with_window(Stoppable(file, stopped), window_log).map_err(refused)?;
         let dir = self.dir().join(chain);
         let unpacked = self.store.unpack_layer(stream, diff_id, &dir);
         if unpacked.is_err() {
