@@ -228,9 +228,19 @@ impl Extensions {
             mode: (numeric(&fields.mode)? & 0o7777) as u32,
             uid: id(self.number("uid", &fields.uid)?)?,
             gid: id(self.number("gid", &fields.gid)?)?,
-            mtime: self.number("mtime", &fields.mtime)?,
+            mtime: self.mtime(&fields.mtime)?,
             xattrs: self.xattrs(),
         })
+    }
+
+    fn mtime(&self, field: &[u8; 12]) -> io::Result<i64> {
+        match *field {
+            // The tar crate, and so an export, writes a time before 1970 without sign extension.
+            [0x80, 0, 0, 0, low @ ..] if !self.pax.contains_key("mtime") => {
+                Ok(i64::from_be_bytes(low))
+            }
+            _ => self.number("mtime", field),
+        }
     }
 
     /// Parses a PAX record, truncating any fraction of a second, or else the header's field.
@@ -291,5 +301,12 @@ mod tests {
         for (field, expected) in cases {
             assert_eq!(numeric(field).ok(), expected, "{field:?}");
         }
+    }
+
+    #[test]
+    fn exported_time_before_1970_is_accepted() {
+        let mut header = Header::new_gnu();
+        header.set_mtime(u64::MAX);
+        assert_eq!(Extensions::default().entry(&header).unwrap().mtime, -1);
     }
 }
