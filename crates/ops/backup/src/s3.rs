@@ -17,8 +17,7 @@ use knarr_gostd_core::hex;
 use knarr_gostd_core::percent;
 use knarr_http_client::redirect::{MAX_REDIRECTS, location, origin, without_query};
 use knarr_http_client::{
-    ExternalClient, ExternalOptions, RequestError, Retries, is_transient_status, retry_after,
-    with_causes,
+    ExternalClient, ExternalOptions, RequestError, Retries, is_transient_status, with_causes,
 };
 use knarr_os::clock::now;
 use knarr_pki::Trust;
@@ -81,8 +80,7 @@ impl<'a> Call<'a> {
 
 /// A failed attempt.
 enum Failure {
-    /// With the server's `Retry-After`.
-    Transient(io::Error, Option<Duration>),
+    Transient(io::Error),
     Permanent(io::Error),
 }
 
@@ -203,10 +201,9 @@ impl Object {
     /// outcome, and report an error in the body.
     fn fetch_text(&self, call: &Call<'_>) -> io::Result<String> {
         self.runtime.block_on(with_retries(async || {
-            let body = text(self.attempt(call).await?).await;
-            let body = body.map_err(|error| Failure::Transient(error, None))?;
+            let body = text(self.attempt(call).await?).await.map_err(Failure::Transient)?;
             match element(&body, "Code") {
-                Some(_) => Err(refused(StatusCode::OK, &body, None)),
+                Some(_) => Err(refused(StatusCode::OK, &body)),
                 None => Ok(body),
             }
         }))
@@ -223,7 +220,6 @@ impl Object {
             return Ok(response);
         }
 
-        let delay = retry_after(response.headers());
         let target = location(&self.server.to_string(), &response);
         let region = header(&response, "x-amz-bucket-region").map(str::to_owned);
         let body = text(response).await.unwrap_or_default();
@@ -241,7 +237,7 @@ impl Object {
             );
             return Err(Failure::Permanent(io::Error::other(message)));
         }
-        Err(refused(status, &body, delay))
+        Err(refused(status, &body))
     }
 
     /// Follows 307 and 308 with a new signature, but only within the endpoint's origin: another one
@@ -252,7 +248,7 @@ impl Object {
             let request = self.request(call, &path).map_err(Failure::Permanent)?;
             let url = request.uri().to_string();
             let response = self.client.send_once(request).await.map_err(|error| match error {
-                RequestError::Connection(_) => Failure::Transient(io::Error::other(error), None),
+                RequestError::Connection(_) => Failure::Transient(io::Error::other(error)),
                 // A timeout has already taken five minutes.
                 _ => Failure::Permanent(io::Error::other(error)),
             })?;
@@ -305,16 +301,17 @@ impl Object {
     }
 }
 
-/// Repeats an attempt with exponential backoff.
+/// Repeats an attempt with exponential backoff. `Retry-After` is not used: a long one would end the
+/// whole backup at the first throttled part.
 async fn with_retries<T>(attempt: impl AsyncFn() -> Result<T, Failure>) -> io::Result<T> {
     let mut retries = Retries::new(ATTEMPTS);
     loop {
-        let (error, delay) = match attempt().await {
+        let error = match attempt().await {
             Ok(result) => return Ok(result),
             Err(Failure::Permanent(error)) => return Err(error),
-            Err(Failure::Transient(error, delay)) => (error, delay),
+            Err(Failure::Transient(error)) => error,
         };
-        if !retries.wait(delay).await {
+        if !retries.wait(None).await {
             return Err(error);
         }
     }
@@ -557,7 +554,7 @@ async fn text(answer: Response<Incoming>) -> io::Result<String> {
 }
 
 /// Converts an error response.
-fn refused(status: StatusCode, response: &str, delay: Option<Duration>) -> Failure {
+fn refused(status: StatusCode, response: &str) -> Failure {
     let code = element(response, "Code").unwrap_or(status.as_str());
     let message = element(response, "Message").or(status.canonical_reason()).unwrap_or_default();
     let kind = match status {
@@ -568,7 +565,7 @@ fn refused(status: StatusCode, response: &str, delay: Option<Duration>) -> Failu
     let error = io::Error::new(kind, format!("S3 error {code}: {}", unescape(message)));
 
     match is_transient_status(status.as_u16()) || TRANSIENT.contains(&code) {
-        true => Failure::Transient(error, delay),
+        true => Failure::Transient(error),
         false => Failure::Permanent(error),
     }
 }
@@ -850,6 +847,12 @@ mod tests {
         let bundle = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(bundle.path(), &signed.certificate).unwrap();
         object.client = client(Some(bundle.path())).unwrap();
+        assert!(object.exists().unwrap());
+    }
+
+    #[test]
+    fn long_retry_after_does_not_end_the_retries() {
+        let (object, _) = scripted(&[("503 Slow Down\r\nretry-after: 120", ""), STORED]);
         assert!(object.exists().unwrap());
     }
 }
