@@ -378,7 +378,11 @@ impl Signer {
             ca => Trust::Bundle(ca),
         };
         let tls = knarr_pki::client_config(trust, None)?;
-        let options = ExternalOptions::new("--oidc-ca-file or issuer.certificateAuthority");
+        let options = ExternalOptions {
+            // Earlier releases never used the proxy, so NO_PROXY may lack an internal issuer.
+            direct_fallback: true,
+            ..ExternalOptions::new("--oidc-ca-file or issuer.certificateAuthority")
+        };
         Ok(self.client.get_or_init(|| ExternalClient::new(tls, options)))
     }
 

@@ -13,11 +13,14 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use knarr_oci_core::no_proxy::is_loopback;
 use rustls::ClientConfig;
+use tracing::warn;
 
 use crate::redirect::{Downgrade, MAX_REDIRECTS, location, retarget, without_query};
 use crate::{AGENT, Connector, HostLoopback, Options, Pool, Proxy, with_causes};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for a response through the proxy, if a direct connection is the fallback.
+const FALLBACK_DELAY: Duration = Duration::from_secs(15);
 
 /// The settings of an [`ExternalClient`].
 pub struct ExternalOptions {
@@ -29,6 +32,8 @@ pub struct ExternalOptions {
     pub requires_tls: bool,
     /// The environment's by default.
     pub proxy: Proxy,
+    /// Repeats a request without the proxy if it gets no response through it.
+    pub direct_fallback: bool,
     /// Connects to loopback addresses.
     pub loopback: HostLoopback,
     /// Replaces the TLS configuration for loopback hosts.
@@ -43,6 +48,7 @@ impl ExternalOptions {
             timeout: Duration::from_secs(60),
             requires_tls: true,
             proxy: Proxy::from_environment(),
+            direct_fallback: false,
             loopback: HostLoopback::default(),
             loopback_tls: None,
         }
@@ -79,6 +85,7 @@ pub struct Answer {
 pub struct ExternalClient {
     remote: Route,
     loopback: Option<Route>,
+    direct_fallback: Option<Pool>,
     proxy: Proxy,
     timeout: Duration,
     ca_setting: &'static str,
@@ -106,7 +113,13 @@ impl ExternalClient {
             Route { pool: connector.clone().into_pool(), connector }
         };
 
+        let direct_fallback = options.direct_fallback.then(|| {
+            let direct = Options { proxy: Proxy::default(), ..connector_options.clone() };
+            Connector::new(tls.clone(), direct).into_pool()
+        });
+
         Self {
+            direct_fallback,
             remote: route(tls),
             loopback: options.loopback_tls.map(route),
             proxy: options.proxy,
@@ -156,14 +169,33 @@ impl ExternalClient {
         mut request: Request<Bytes>,
     ) -> Result<Response<Incoming>, RequestError> {
         request.headers_mut().entry(USER_AGENT).or_insert(HeaderValue::from_static(AGENT));
+        let direct = self.direct_fallback.as_ref().filter(|_| self.proxy.applies_to(request.uri()));
+        // Copied before the proxy's password is added.
+        let fallback = direct.map(|pool| (pool, request.clone()));
         if let Some(credentials) = self.proxy.authorization(request.uri()) {
             request.headers_mut().insert(PROXY_AUTHORIZATION, credentials);
         }
 
-        let operation = describe(&request);
         let pool = &self.route(request.uri()).pool;
+        let Some((direct, direct_request)) = fallback else {
+            return self.exchange(pool, request, self.timeout).await;
+        };
+        match self.exchange(pool, request, FALLBACK_DELAY).await {
+            Ok(response) => return Ok(response),
+            Err(error) => warn!(%error, "request failed; trying without the proxy (see NO_PROXY)"),
+        }
+        self.exchange(direct, direct_request, self.timeout).await
+    }
+
+    async fn exchange(
+        &self,
+        pool: &Pool,
+        request: Request<Bytes>,
+        timeout: Duration,
+    ) -> Result<Response<Incoming>, RequestError> {
+        let operation = describe(&request);
         let response = pool.request(request.map(Full::new));
-        match tokio::time::timeout(self.timeout, response).await {
+        match tokio::time::timeout(timeout, response).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(self.classify(&operation, &with_causes(&error))),
             Err(_) => Err(RequestError::Timeout(format!("{operation}: request timed out"))),
@@ -190,16 +222,16 @@ fn describe(request: &Request<Bytes>) -> String {
 #[cfg(test)]
 mod tests {
     use std::io::{BufRead as _, BufReader, Write as _};
-    use std::net::TcpListener;
+    use std::net::{SocketAddr, TcpListener};
 
     use knarr_pki::Trust;
 
     use super::*;
 
-    /// Gets a URL through a proxy that refuses it. Returns the outcome, and the proxy's request.
-    async fn refused_by_proxy(url: &str) -> (Result<Response<Incoming>, RequestError>, String) {
+    /// A server that answers one request with 403. The thread returns the request's head.
+    fn refusing_server() -> (SocketAddr, std::thread::JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let proxy = format!("http://ann@corp:p@ss@{}", listener.local_addr().unwrap());
+        let address = listener.local_addr().unwrap();
         let server = std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
             let lines = BufReader::new(&stream).lines().map(Result::unwrap);
@@ -207,7 +239,13 @@ mod tests {
             stream.write_all(b"HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n").unwrap();
             head.join("\n")
         });
+        (address, server)
+    }
 
+    /// Gets a URL through a proxy that refuses it. Returns the outcome, and the proxy's request.
+    async fn refused_by_proxy(url: &str) -> (Result<Response<Incoming>, RequestError>, String) {
+        let (address, server) = refusing_server();
+        let proxy = format!("http://ann@corp:p@ss@{address}");
         let proxy = Proxy::from_variables(|name| name.starts_with("HTTP").then(|| proxy.clone()));
         let options = ExternalOptions { proxy, requires_tls: false, ..ExternalOptions::new("") };
         let tls = knarr_pki::client_config(Trust::Anyone, None).unwrap();
@@ -232,5 +270,26 @@ mod tests {
         let error = outcome.unwrap_err().to_string();
         assert!(error.ends_with("the proxy refused the tunnel: 403 Forbidden"), "{error}");
         assert!(!error.contains("corp") && !error.contains("signature"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn direct_connection_follows_a_proxy_failure_only_if_enabled() {
+        let (service, _) = refusing_server();
+        for direct_fallback in [false, true] {
+            let (address, proxy_server) = refusing_server();
+            let proxy = Proxy::from_url(&format!("http://{address}")).unwrap();
+            let options = ExternalOptions {
+                proxy,
+                direct_fallback,
+                requires_tls: false,
+                ..ExternalOptions::new("")
+            };
+            let tls = knarr_pki::client_config(Trust::Anyone, None).unwrap();
+            let request = Request::get(format!("http://{service}/")).body(Bytes::new()).unwrap();
+
+            let outcome = ExternalClient::new(tls, options).send_once(request).await;
+            assert_eq!(outcome.is_ok(), direct_fallback, "{outcome:?}");
+            assert!(proxy_server.join().unwrap().starts_with("CONNECT "));
+        }
     }
 }

@@ -91,6 +91,10 @@ impl Proxy {
         proxy.basic_auth().cloned()
     }
 
+    pub(crate) fn applies_to(&self, to: &Uri) -> bool {
+        matches!(self.0.as_deref(), Some(Source::Url(..))) || self.http_proxy(to).is_some()
+    }
+
     fn http_proxy(&self, to: &Uri) -> Option<Intercept> {
         match self.0.as_deref()? {
             Source::Url(..) => None,
