@@ -18,7 +18,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
 pub use delegated_auth::{Authorizer, Refusal};
 pub use lingering::{LingeringBody, Unread};
@@ -29,8 +29,13 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(32);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time for a client to acknowledge the close of an idle connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The size of an HTTP/2 request's headers; upstream's value. A token may list hundreds of groups.
-const MAX_HEADER_BYTES: u32 = 1 << 20;
+/// The size of an HTTP/2 request's headers. A token may list hundreds of groups. Upstream allows
+/// 1 MiB, but h2 decodes this much for each stream before a request can be refused.
+const MAX_HEADER_BYTES: u32 = 256 << 10;
+/// The size of the headers of all open requests of a connection.
+const CONNECTION_HEADER_BYTES: usize = 16 << 20;
+/// The size of a header besides its name and value (RFC 9113, section 6.5.2).
+const HEADER_OVERHEAD: usize = 32;
 /// The number of a request's headers. With HPACK, each can cost the client as little as one byte.
 const MAX_HEADERS: usize = 1024;
 
@@ -56,19 +61,23 @@ where
     let activity = requests.clone();
     let close_sender = Arc::new(Notify::new());
     let close_requested = close_sender.clone();
+    let header_budget = Arc::new(Semaphore::new(CONNECTION_HEADER_BYTES));
 
     let service = service_fn(move |request: Request<Incoming>| {
         let is_http2_head =
             request.method() == Method::HEAD && request.version() == Version::HTTP_2;
-        let is_within_limit = request.headers().len() <= MAX_HEADERS;
+        let reservation = reserve_headers(&header_budget, &request);
         let (request, unread) = LingeringBody::wrap(request);
         let open_request = requests.open();
         // Boxed, so that a watch's task does not keep the handler's memory until it ends.
-        let response = is_within_limit.then(|| Box::pin(handle(request)));
+        let response = reservation.is_some().then(|| Box::pin(handle(request)));
         let close_sender = close_sender.clone();
 
         async move {
-            let Some(response) = response else { return Ok(too_many_headers().map(Either::Right)) };
+            let Some(response) = response else {
+                close_sender.notify_one();
+                return Ok(too_many_headers().map(Either::Right));
+            };
             let response = response.await;
             if response.extensions().get::<CloseConnection>().is_some() {
                 close_sender.notify_one();
@@ -80,7 +89,7 @@ where
 
             // The request is open until its response is sent or dropped.
             let until_sent = move |frame| {
-                let _open = &open_request;
+                let _open = (&open_request, &reservation);
                 frame
             };
             Ok::<_, Infallible>(response.map(|body| Either::Left(body.map_frame(until_sent))))
@@ -114,6 +123,22 @@ where
             connection.await
         }
     }
+}
+
+/// Charges a request's path and headers to its connection; `None` if they exceed a limit.
+fn reserve_headers<B>(
+    budget: &Arc<Semaphore>,
+    request: &Request<B>,
+) -> Option<OwnedSemaphorePermit> {
+    if request.headers().len() > MAX_HEADERS {
+        return None;
+    }
+
+    let mut size = request.uri().path_and_query().map_or(0, |path| path.as_str().len());
+    for (name, value) in request.headers() {
+        size += name.as_str().len() + value.len() + HEADER_OVERHEAD;
+    }
+    budget.clone().try_acquire_many_owned(u32::try_from(size).ok()?).ok()
 }
 
 fn too_many_headers() -> Response<Empty<Bytes>> {
@@ -290,5 +315,17 @@ mod tests {
             let response = sender.send_request(request.body(Empty::<Bytes>::new()).unwrap()).await;
             assert_eq!(response.unwrap().status().as_u16(), status);
         }
+    }
+
+    #[test]
+    fn open_requests_share_the_header_budget() {
+        let budget = Arc::new(Semaphore::new(1500));
+        let request = Request::get("/").header("a", "a".repeat(1000)).body(()).unwrap();
+
+        let first = reserve_headers(&budget, &request).unwrap();
+        assert!(reserve_headers(&budget, &request).is_none());
+
+        drop(first);
+        assert!(reserve_headers(&budget, &request).is_some());
     }
 }
