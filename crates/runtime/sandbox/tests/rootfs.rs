@@ -45,10 +45,10 @@ fn run(
 }
 
 #[test]
-fn image_with_127_layers_runs_under_a_long_path() {
+fn image_with_500_layers_runs_under_a_long_path() {
     let fixture = Fixture::with_long_path();
     let mut lower = Vec::new();
-    for number in 1..127 {
+    for number in 1..500 {
         let layer = fixture.state_dir().with_file_name(format!("{number:064}"));
         fs::create_dir_all(&layer).unwrap();
         fs::write(layer.join("top"), format!("{number}\n")).unwrap();
