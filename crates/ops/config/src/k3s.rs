@@ -188,6 +188,11 @@ impl<'a> Translator<'a> {
                 let address = value.parse::<std::net::SocketAddr>().map(|it| it.ip().to_string());
                 return self.set("component-bind-address", address.unwrap_or(value.to_owned()));
             }
+            ("kube-scheduler" | "kube-controller-manager", _)
+                if name.starts_with("leader-elect") && !is_shared =>
+            {
+                Ok(Some(format!("--{name} has no effect: the servers elect the leader")))
+            }
             _ if let Some((_, remedy)) = HOMONYMS.iter().find(|(homonym, _)| *homonym == name) => {
                 Err(format!("--{name} is not supported: {remedy}"))
             }

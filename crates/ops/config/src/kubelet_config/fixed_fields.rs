@@ -94,8 +94,10 @@ fn check_value(
 fn is_among(value: &Node, words: &str) -> bool {
     let Ok(value) = value.to_json() else { return false };
     let duration = value.as_str().and_then(|text| duration_or_zero(text).ok());
-    words.split_whitespace().any(|word| {
-        value == parse(word)
-            || duration.is_some() && word != "0" && duration == duration_or_zero(word).ok()
+    words.split_whitespace().any(|word| match word {
+        "DURATION" => duration.is_some(),
+        "NUMBER" => value.as_u64().is_some(),
+        _ if value == parse(word) => true,
+        _ => duration.is_some() && word != "0" && duration == duration_or_zero(word).ok(),
     })
 }

@@ -341,4 +341,19 @@ mod tests {
         fs::remove_file(&file).unwrap();
         assert_eq!(start(base.path(), "").unwrap().0, expected);
     }
+
+    #[test]
+    fn tuning_of_upstreams_components_only_gets_a_warning() {
+        let base = tempfile::tempdir().unwrap();
+        let file = base.path().join("kind.yaml");
+        let text = "apiVersion: kind.x-k8s.io/v1alpha4\nkind: Cluster\nkubeadmConfigPatches:\n\
+            - '{kind: KubeletConfiguration, syncFrequency: 10s, kubeAPIQPS: 500}'\n\
+            - '{kind: ClusterConfiguration, scheduler: {extraArgs: {leader-elect: \"false\"}}}'";
+        fs::write(&file, text).unwrap();
+
+        let (_, hints) = start(base.path(), &format!("--config={}", file.display())).unwrap();
+        for setting in ["syncFrequency", "kubeAPIQPS", "--leader-elect"] {
+            assert!(hints.contains(&format!("{setting} has no effect")), "{hints}");
+        }
+    }
 }
