@@ -4,6 +4,7 @@ use knarr_api_core::ip::Cidr;
 use knarr_check::host::{Finding, Severity, node, overlaps};
 use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
+use knarr_process::sd_notify;
 use tracing::warn;
 
 use crate::cluster_info::ClusterInfo;
@@ -30,7 +31,13 @@ pub async fn preflight(paths: &NodePaths, is_embedded: bool, pods: &[Cidr]) -> R
 
 /// Logs the host's routes that overlap the cluster's ranges, which an agent learns when it joins.
 pub(crate) async fn warn_of_overlaps(paths: &NodePaths, cluster: &ClusterInfo) {
-    log(&overlaps(paths, &[&cluster.cluster_cidrs[..], &cluster.service_cidrs].concat()).await);
+    let ranges = [&cluster.cluster_cidrs[..], &cluster.service_cidrs].concat();
+    let finding = overlaps(paths, &ranges).await;
+
+    log(&finding);
+    if finding.severity == Severity::Warning {
+        sd_notify::warning(&finding.message);
+    }
 }
 
 fn log(finding: &Finding) {

@@ -31,6 +31,8 @@ pub(crate) const GATEWAY_PORTS: [(&str, u16, u16, u16); 2] =
 const GATEWAY_ALTERNATIVES: u16 = 300;
 /// The range of N, where Pods get 10.N.0.0/16 and Services the next /16.
 const SECOND_BYTES: RangeInclusive<u8> = 64..=254;
+/// The same for 172.N.0.0/16. Docker allocates its networks upward from 172.17.
+const SPARE_SECOND_BYTES: RangeInclusive<u8> = 24..=31;
 
 /// Values by flag name.
 pub type Allocations = BTreeMap<String, String>;
@@ -157,14 +159,20 @@ fn free_port(ports: &[u16], taken: &[String]) -> Option<String> {
     ports.iter().find(is_free).map(u16::to_string)
 }
 
-/// The first range that overlaps neither another cluster nor a route of this machine.
+/// The first range that overlaps neither another cluster nor a route of this machine. If a VPN
+/// routes all of them, it is one inside that wider route, and the node warns of the overlap.
 fn free_range(taken: &[String], routes: &[Cidr]) -> Option<String> {
-    let ranges = SECOND_BYTES.map(|byte| format!("10.{byte}.0.0/16"));
-    let mut free = ranges.filter(|text| !taken.contains(text));
-    free.find(|text| {
-        let range: Cidr = text.parse().expect("it is written so");
-        !routes.iter().any(|route| route.overlaps(&range))
-    })
+    let usual = SECOND_BYTES.map(|byte| format!("10.{byte}.0.0/16"));
+    let spare = SPARE_SECOND_BYTES.map(|byte| format!("172.{byte}.0.0/16"));
+    let free: Vec<String> = usual.chain(spare).filter(|text| !taken.contains(text)).collect();
+
+    let avoiding = |shortest_prefix: u8| {
+        free.iter().find(|text| {
+            let range: Cidr = text.parse().expect("it is written so");
+            !routes.iter().any(|route| route.prefix() >= shortest_prefix && route.overlaps(&range))
+        })
+    };
+    avoiding(0).or_else(|| avoiding(16)).cloned()
 }
 
 /// The destinations in `/proc/net/route`, but for the default route: addresses and masks are
@@ -221,5 +229,16 @@ mod tests {
         assert_eq!(read_allocations(dir.path()).unwrap()["secure-port"], "6444");
         fs::write(dir.path().join(ALLOCATIONS_FILE), "secure-port: [").unwrap();
         assert!(read_allocations(dir.path()).unwrap_err().0.contains("chosen.yaml: line "));
+    }
+
+    #[test]
+    fn range_is_found_under_the_routes_of_a_vpn() {
+        for (routes, expected) in [
+            ("10.0.0.0/8", "172.24.0.0/16"),
+            ("0.0.0.0/1 128.0.0.0/1 10.64.7.0/24", "10.65.0.0/16"),
+        ] {
+            let routes: Vec<Cidr> = routes.split(' ').map(|it| it.parse().unwrap()).collect();
+            assert_eq!(free_range(&[], &routes).as_deref(), Some(expected));
+        }
     }
 }

@@ -15,6 +15,9 @@ pub const NODE_V6: Ipv6Addr = Ipv6Addr::new(0xfd44, 0, 0, 0xffff, 0, 0, 0, 2);
 pub const PREFIX: u8 = 30;
 /// The address that stands for the host.
 pub const HOST: Ipv4Addr = Ipv4Addr::new(10, 44, 255, 4);
+/// The host's address while it has no default route. Servers that listen on all addresses answer
+/// there, and those on 127.0.0.1 do not.
+pub const OFFLINE_HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 44, 255, 4));
 /// The addresses that stand for the host's name servers, in their order.
 const NAME_SERVERS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(10, 44, 255, 5), Ipv4Addr::new(10, 44, 255, 6), Ipv4Addr::new(10, 44, 255, 7)];
@@ -49,7 +52,7 @@ pub fn destinations(wanted: SocketAddrV4, host: &impl Host) -> Vec<SocketAddr> {
             if is_loopback_port {
                 [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].into()
             } else {
-                host.address().into_iter().filter(|it| !it.is_loopback()).collect()
+                [host.address().filter(|it| !it.is_loopback()).unwrap_or(OFFLINE_HOST)].into()
             }
         }
         None if is_routed(ip) => Vec::from([IpAddr::V4(ip)]),
@@ -133,7 +136,7 @@ mod tests {
         }
 
         for offline in [None, Some("127.0.0.1")] {
-            assert_eq!(relayed("10.44.255.4:80", &Laptop(offline)), "");
+            assert_eq!(relayed("10.44.255.4:80", &Laptop(offline)), "127.44.255.4:80");
         }
     }
 

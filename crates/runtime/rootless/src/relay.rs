@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use knarr_net::{Handshake, Uplink};
 use knarr_os::sync::lock;
-use knarr_rootless_core::network::{DNS_PORT, Host, destinations};
+use knarr_rootless_core::network::{DNS_PORT, Host, OFFLINE_HOST, destinations};
 use knarr_rootless_core::syn::Syn;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
@@ -108,6 +108,10 @@ fn socket_for(to: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(to), kind.nonblocking(), None)?;
     if to.ip().is_loopback() {
         socket.bind_device(Some(b"lo"))?;
+    }
+    // The default source is 127.0.0.1, which servers trust more than the host's other addresses.
+    if to.ip() == OFFLINE_HOST {
+        socket.bind(&SocketAddr::new(OFFLINE_HOST, 0).into())?;
     }
     Ok(socket)
 }
