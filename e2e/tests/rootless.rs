@@ -196,7 +196,15 @@ fn cluster_works_with_subordinate_ids_and_delegated_cgroups() {
         machine.wait("pod/nginx", "condition=Ready");
         let page = format!("wget -qO- http://{}", machine.value("pod/nginx", ".status.podIP"));
         eventually(PATIENCE, "nginx answers", || user.exec("client", &page).out.contains("nginx"));
+        let node = machine.value("pod/nginx", ".spec.nodeName");
         machine.kubectl("delete pod nginx");
+
+        // The pull has not locked the name under which the image was loaded.
+        let overrides = format!(r#"--overrides {{"spec":{{"nodeName":"{node}"}}}}"#);
+        machine
+            .kubectl(&format!("run loaded --image nginx:1 --image-pull-policy Never {overrides}"));
+        machine.wait("pod/loaded", "condition=Ready");
+        machine.kubectl("delete pod loaded");
 
         assert_eq!(
             user.exec("web", "id -u; id -G; stat -c %u /").success(),

@@ -35,8 +35,10 @@ fn import(stores: &Stores, source: Source, name: Option<&str>) -> Result<(), Fat
     }
 
     for imported in &images {
-        imported_images::mark(&first.paths, &imported.image)?;
-        imported_images::forget_removed(&first.paths, &first.store);
+        for node in &stores.0 {
+            imported_images::mark(&node.paths, &imported.image)?;
+            imported_images::forget_removed(&node.paths, &node.store);
+        }
         report(imported);
     }
     Ok(())

@@ -77,6 +77,11 @@ pub fn token(data: &Path) -> PathBuf {
     data.join("token")
 }
 
+/// Holds an empty file for each image that was imported on a node, named after its ID.
+pub fn imported_images(node_state: &Path) -> PathBuf {
+    node_state.join("imported-images")
+}
+
 /// The paths of one node.
 #[derive(Clone, Debug)]
 pub struct NodePaths {

@@ -80,7 +80,17 @@ pub(crate) fn explain(
     let present = tagged_images(node, cluster);
 
     let (repository, tag) = split(short(image));
-    if present.iter().any(|it| split(it) == (repository, tag)) && reason != "ErrImageNeverPull" {
+    let is_present = present.iter().any(|it| split(it) == (repository, tag));
+    let policy = text(container.spec, "/imagePullPolicy");
+    if is_present && matches!(policy, "IfNotPresent" | "Never") {
+        let explanation = format!(
+            "node/{node} has the image, but Pods cannot use one that was pulled under another name \
+             or with other credentials"
+        );
+        let finding = finding.because([Finding::new(Code::Hint, explanation)]);
+        return explain_pull_failure(finding, pod, image, reason, message, cluster);
+    }
+    if is_present && reason != "ErrImageNeverPull" {
         let explanation = format!("node/{node} has the image, but imagePullPolicy is Always");
         return finding
             .because([Finding::new(Code::ImagePullPolicyAlways, explanation)])

@@ -138,6 +138,13 @@ impl PullRecords {
         }
     }
 
+    /// Whether a Pod has pulled the image from this repository, or may be doing so.
+    pub(crate) fn is_pulled_from(&self, id: &str, repository: &str) -> bool {
+        let records = lock(&self.records);
+        records.intents.contains_key(repository)
+            || records.grants.get(id).is_some_and(|grants| grants.contains_key(repository))
+    }
+
     /// Whether one of these holders has pulled the image.
     pub(crate) fn is_for(&self, id: &str, repository: &str, candidates: &[Holder]) -> bool {
         let records = lock(&self.records);
@@ -275,6 +282,7 @@ mod tests {
         assert!(access.is_for("x", "r/a", std::slice::from_ref(&holder)));
         assert!(!access.is_for("x", "r/a", std::slice::from_ref(&other)));
         assert!(!access.is_for("x", "r/b", std::slice::from_ref(&holder)), "another repository");
+        assert!(access.is_pulled_from("x", "r/a") && !access.is_pulled_from("x", "r/b"));
         let text = fs::read_to_string(dir.path().join("node/pulled.json")).unwrap();
         assert!(!text.contains(&credentials.basic()), "credentials are on the disk");
 

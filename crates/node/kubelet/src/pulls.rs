@@ -211,6 +211,12 @@ pub(crate) async fn may_use(node: &Arc<Node>, pod: &Pod, image: &str, id: &str) 
         return true;
     }
 
+    // A pull of the same image under another name does not restrict an imported one.
+    let is_imported = knarr_os::paths::imported_images(&node.config.state_dir).join(id).is_file();
+    if is_imported && !node.pull_records.is_pulled_from(id, &repository) {
+        return true;
+    }
+
     let secrets = keyring(node, pod).await.0.lookup(&repository);
     let account = node.credential_providers.holder(node, pod, &repository).await;
     let holders: Vec<Holder> = secrets.iter().map(Holder::of).chain(account).collect();

@@ -12,9 +12,8 @@ use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
 use tracing::{info, warn};
 
-/// Holds an empty file for each imported image, named after its ID.
 fn marks(node: &NodePaths) -> PathBuf {
-    node.state.join("imported-images")
+    knarr_os::paths::imported_images(&node.state)
 }
 
 /// Records that an image was imported.
@@ -66,6 +65,9 @@ fn try_copy(from: &NodePaths, to: &NodePaths) -> Result<(), Fatal> {
 
         archive.rewind()?;
         target.import(&archive)?;
+        if let Some(image) = target.status(&name)? {
+            mark(to, &image)?;
+        }
         info!(image = name, "copied an imported image to a node");
     }
     Ok(())
