@@ -12,8 +12,10 @@ pub fn check_site(host: &str, origin: Option<&str>) -> Result<(), Error> {
         Some((name, port)) if port.parse::<u16>().is_ok() => name,
         _ => host,
     };
-    if !["localhost", "127.0.0.1", "[::1]"].iter().any(|allowed| name.eq_ignore_ascii_case(allowed))
-    {
+
+    // Names below `localhost` cannot be registered (RFC 6761).
+    let top_label = name.rsplit('.').next().unwrap_or(name);
+    if !top_label.eq_ignore_ascii_case("localhost") && !["127.0.0.1", "[::1]"].contains(&name) {
         return Err(
             Code::Denied.with("the registry answers only to localhost, 127.0.0.1 and [::1]")
         );
@@ -107,6 +109,8 @@ mod tests {
             ("localhost:5001", None, true),
             ("[::1]:5001", Some("http://[::1]:5001"), true),
             ("[::1]", None, true),
+            ("k3d-reg.localhost:5001", None, true),
+            ("notlocalhost:5001", None, false),
             ("", None, false),
             ("localhost.example.com:5001", None, false),
             ("localhost:5001@example.com", None, false),

@@ -13,6 +13,8 @@ use crate::{Code, Digest, Error, Reference, Repository, Tag};
 pub enum Operation {
     /// `GET /v2/`.
     Ping,
+    /// `GET /v2/_catalog`.
+    Catalog(TagPage),
     /// A request about one repository.
     On(Repository, Action),
 }
@@ -48,7 +50,7 @@ pub enum Action {
     ListTags(TagPage),
 }
 
-/// The pagination of a tag list.
+/// The pagination of a tag list or of the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TagPage {
     limit: Option<usize>,
@@ -79,6 +81,7 @@ impl Operation {
 
         let (name, action) = match &parts[..] {
             ["", "v2"] | ["", "v2", ""] if method == "GET" => return Ok(Self::Ping),
+            ["", "v2", "_catalog"] if method == "GET" => return page(query).map(Self::Catalog),
             ["", "v2", name @ .., "blobs", "uploads", id] => (name, upload(method, id, query)),
             ["", "v2", name @ .., "blobs", "uploads"] => (name, upload(method, "", query)),
             ["", "v2", name @ .., "blobs", digest] => (name, blob(method, digest)),
@@ -95,7 +98,10 @@ impl Operation {
     /// Whether it needs no write access.
     pub fn is_read(&self) -> bool {
         use Action::{GetBlob, GetManifest, ListTags};
-        matches!(self, Self::Ping | Self::On(_, GetBlob(_) | GetManifest(_) | ListTags(_)))
+        matches!(
+            self,
+            Self::Ping | Self::Catalog(_) | Self::On(_, GetBlob(_) | GetManifest(_) | ListTags(_))
+        )
     }
 }
 
@@ -151,23 +157,38 @@ fn manifest(method: &str, text: &str) -> Result<Option<Action>, Error> {
 }
 
 fn tags(method: &str, query: Query<'_>) -> Result<Option<Action>, Error> {
+    Ok((method == "GET").then_some(Action::ListTags(page(query)?)))
+}
+
+fn page(query: Query<'_>) -> Result<TagPage, Error> {
     let limit = query.get("n").map(|text| text.parse()).transpose();
-    let limit = limit.map_err(|_| Code::QueryInvalid.with("n must be a number of tags"))?;
-    let page = TagPage { limit, after: query.get("last").unwrap_or_default() };
-    Ok((method == "GET").then_some(Action::ListTags(page)))
+    let limit = limit.map_err(|_| Code::QueryInvalid.with("n must be a number"))?;
+    Ok(TagPage { limit, after: query.get("last").unwrap_or_default() })
 }
 
 impl TagPage {
     /// The response's body, and its `Link` header if more tags follow.
     pub fn of(&self, name: &Repository, mut tags: Vec<String>) -> (String, Option<String>) {
-        tags.retain(|tag| *tag > self.after);
-        tags.sort();
-        let limit = self.limit.unwrap_or(usize::MAX);
-        let has_more = tags.len() > limit;
-        tags.truncate(limit);
-        let link = |last| format!("</v2/{name}/tags/list?n={limit}&last={last}>; rel=\"next\"");
+        let link = self.select(&format!("{name}/tags/list"), &mut tags);
         let body = knarr_json_core::json!({"name": name.to_string(), "tags": tags});
-        (body.to_string(), tags.last().filter(|_| has_more).map(link))
+        (body.to_string(), link)
+    }
+
+    /// The same for the catalog, given each [`Repository::file_name`].
+    pub fn of_catalog(&self, file_names: &[String]) -> (String, Option<String>) {
+        let mut names: Vec<String> = file_names.iter().map(|it| it.replace('+', "/")).collect();
+        let link = self.select("_catalog", &mut names);
+        (knarr_json_core::json!({"repositories": names}).to_string(), link)
+    }
+
+    /// Reduces `names` to this page, and returns the link to the next.
+    fn select(&self, path: &str, names: &mut Vec<String>) -> Option<String> {
+        names.retain(|name| *name > self.after);
+        names.sort();
+
+        let limit = self.limit.filter(|limit| names.len() > *limit)?;
+        names.truncate(limit);
+        names.last().map(|last| format!("</v2/{path}?n={limit}&last={last}>; rel=\"next\""))
     }
 }
 
@@ -260,5 +281,14 @@ mod tests {
         }
 
         assert!(accepted > 10, "{accepted}");
+    }
+
+    #[test]
+    fn catalog_lists_repositories() {
+        let Operation::Catalog(page) = parse("GET /v2/_catalog?n=1").unwrap() else { panic!() };
+        let (body, next) = page.of_catalog(&["c".into(), "a+b".into()]);
+
+        assert_eq!(body, r#"{"repositories":["a/b"]}"#);
+        assert_eq!(next.unwrap(), "</v2/_catalog?n=1&last=a/b>; rel=\"next\"");
     }
 }

@@ -6,7 +6,7 @@ use std::io::{Read, Seek as _, SeekFrom};
 use http::header::{ACCEPT_RANGES, CONTENT_RANGE, CONTENT_TYPE, LINK, LOCATION, RANGE};
 use http::{HeaderMap, HeaderName};
 use knarr_registry_core::{
-    Action, Code, Digest, Error, MAX_BLOB, MAX_MANIFEST, Reference, Repository, range,
+    Action, Code, Digest, Error, MAX_BLOB, MAX_MANIFEST, Reference, Repository, TagPage, range,
 };
 
 use crate::storage::Storage;
@@ -42,6 +42,14 @@ impl Reply {
     fn with(mut self, name: HeaderName, value: impl ToString) -> Self {
         self.headers.push((name, value.to_string()));
         self
+    }
+
+    fn page((body, next): (String, Option<String>)) -> Self {
+        let reply = Self::json(200, body);
+        match next {
+            Some(next) => reply.with(LINK, next),
+            None => reply,
+        }
     }
 
     pub(crate) fn json(status: u16, body: String) -> Self {
@@ -116,15 +124,12 @@ impl Api {
                 Ok(Reply::created(name, "manifests", &digest))
             }
             Action::DeleteManifest(it) => storage.delete(name, it).map(|()| Reply::new(202)),
-            Action::ListTags(page) => {
-                let (body, next) = page.of(name, storage.tags(name)?);
-                let reply = Reply::json(200, body);
-                match next {
-                    Some(next) => Ok(reply.with(LINK, next)),
-                    None => Ok(reply),
-                }
-            }
+            Action::ListTags(page) => Ok(Reply::page(page.of(name, storage.tags(name)?))),
         }
+    }
+
+    pub(crate) fn catalog(&self, page: &TagPage) -> Result<Reply, Error> {
+        Ok(Reply::page(page.of_catalog(&self.storage.repositories()?)))
     }
 
     fn manifest(&self, name: &Repository, reference: &Reference) -> Result<Reply, Error> {

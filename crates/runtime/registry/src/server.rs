@@ -179,6 +179,7 @@ impl Shared {
         }
         match operation {
             Operation::Ping => Ok(Reply::json(200, "{}".to_owned())),
+            Operation::Catalog(page) => self.api.catalog(&page),
             Operation::On(name, action) => self.api.run(&name, action, headers, body),
         }
     }

@@ -66,6 +66,11 @@ impl Storage {
         Ok(Staged { id, path, file, size: 0 })
     }
 
+    /// The directory names of all repositories.
+    pub(crate) fn repositories(&self) -> Result<Vec<String>, Error> {
+        file_names(&self.root.join("repositories"))
+    }
+
     fn repository(&self, name: &Repository) -> PathBuf {
         self.root.join("repositories").join(name.file_name())
     }
