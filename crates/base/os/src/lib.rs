@@ -5,4 +5,5 @@ pub mod clock;
 pub mod exec;
 pub mod files;
 pub mod paths;
+pub mod socket_path;
 pub mod sync;

@@ -22,6 +22,7 @@ use knarr_dra_core::PreparedDevice;
 use knarr_kubelet_core::cpu_manager::CpuSet;
 use knarr_kubelet_core::devices::DeviceManager;
 use knarr_kubelet_core::memory_manager::Block;
+use knarr_os::socket_path::SocketPath;
 use knarr_typed_core::{Container, Pod};
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
@@ -48,7 +49,7 @@ async fn listen(folder: &Path, lister: Lister) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o750).create(folder)?;
     let socket = folder.join("kubelet.sock");
     fs::remove_file(&socket).or_else(crate::files::absent)?;
-    let listener = knarr_grpc::incoming(UnixListener::bind(socket)?);
+    let listener = knarr_grpc::incoming(UnixListener::bind(SocketPath::new(&socket)?.as_path())?);
     let served = Server::builder().add_service(PodResourcesListerServer::new(lister));
     served.serve_with_incoming(listener).await.map_err(io::Error::other)
 }

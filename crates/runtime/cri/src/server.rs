@@ -15,6 +15,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::cri::{ContainerFilter, FilesystemUsage, ImageSpec, PodSandboxFilter};
+use knarr_os::socket_path::SocketPath;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
@@ -44,7 +45,7 @@ pub async fn serve(
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let listener = UnixListener::bind(socket)?;
+    let listener = UnixListener::bind(SocketPath::new(socket)?.as_path())?;
     fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
 
     let served = Server::builder()

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use knarr_os::socket_path::SocketPath;
 use knarr_os::sync::lock;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
@@ -62,7 +63,7 @@ pub async fn serve_registration(
 ) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o750).create(&folder)?;
     remove_sockets(&folder)?;
-    let listener = UnixListener::bind(folder.join("kubelet.sock"))?;
+    let listener = UnixListener::bind(SocketPath::new(&folder.join("kubelet.sock"))?.as_path())?;
     let registry = Registry { folder, plugins, updates };
     let served = Server::builder().add_service(RegistrationServer::new(registry));
     let served = served.serve_with_incoming(knarr_grpc::incoming(listener)).await;

@@ -1,13 +1,20 @@
 //! The gRPC client for a CSI driver on this node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use hyper_util::rt::TokioIo;
 use knarr_csi_core::{Capabilities, DriverCapabilities, MountRequest, NodeInfo};
 use knarr_json_core::Value;
+use knarr_os::socket_path::SocketPath;
+use tokio::net::UnixStream;
 use tokio::sync::watch;
+use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
@@ -44,10 +51,26 @@ pub struct Driver {
 
 /// Connects lazily, with the authority `localhost`, which Go's servers expect.
 pub(crate) fn connect(socket: &Path) -> Result<Channel, PluginError> {
-    let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()));
-    let endpoint = endpoint.map_err(PluginError::response)?;
-    let origin = tonic::codegen::http::Uri::from_static("http://localhost");
-    Ok(endpoint.origin(origin).connect_lazy())
+    let endpoint = Endpoint::from_shared("http://localhost").map_err(PluginError::response)?;
+    Ok(endpoint.connect_with_connector_lazy(Connector(socket.to_owned())))
+}
+
+/// Unlike tonic's own connector, it reaches a socket with a long path.
+struct Connector(PathBuf);
+
+impl tower_service::Service<Uri> for Connector {
+    type Response = TokioIo<UnixStream>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<UnixStream>>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Uri) -> Self::Future {
+        let path = SocketPath::new(&self.0);
+        Box::pin(async move { UnixStream::connect(path?.as_path()).await.map(TokioIo::new) })
+    }
 }
 
 fn with_timeout<T>(message: T) -> Request<T> {
