@@ -85,7 +85,7 @@ fn run_rootless(flags: &HostFlags) -> Result<(), Fatal> {
     let checked = machine
         .use_ids_of(&Machine::new(&cluster_root))
         .map_err(Fatal::from)
-        .and_then(|()| Ok(rootless::start(&root, &flags.place.data_dir)?.status()?));
+        .and_then(|()| Ok(rootless::start(&root, &flags.place.data_dir, [])?.status()?));
     machine.remove()?;
 
     match checked {

@@ -5,8 +5,11 @@ use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
+use knarr_kubelet_core::node_mounts;
 use knarr_oci_core::credentials::{AuthConfig, ConfigForm, Keyring};
 use tracing::warn;
+
+use crate::agent::NodeConfig;
 
 /// Longest file that is read.
 const MAX_FILE: u64 = 1 << 20;
@@ -18,7 +21,26 @@ pub fn node_credentials(
     home: Option<&Path>,
     repository: &str,
 ) -> Vec<AuthConfig> {
-    let keyring = files(kubelet_dir, home).find_map(|(path, form)| {
+    lookup(files(kubelet_dir, home), repository)
+}
+
+/// As [`node_credentials`], but a mount at `/var/lib/kubelet/config.json` comes first, as in kind.
+pub(crate) fn mounted_or_node_credentials(
+    config: &NodeConfig,
+    repository: &str,
+) -> Vec<AuthConfig> {
+    let home = config.images.credential_providers.home.as_deref();
+    let mounted = node_mounts::resolve("/var/lib/kubelet/config.json", &config.mounts)
+        .map(|(path, _)| (PathBuf::from(path), ConfigForm::Json))
+        .filter(|(path, _)| !path.starts_with(&config.pods_dir));
+    lookup(mounted.into_iter().chain(files(&config.pods_dir, home)), repository)
+}
+
+fn lookup(
+    mut files: impl Iterator<Item = (PathBuf, ConfigForm)>,
+    repository: &str,
+) -> Vec<AuthConfig> {
+    let keyring = files.find_map(|(path, form)| {
         read(&path, form).unwrap_or_else(|error| {
             warn!(path = %path.display(), error, "ignoring a registry credentials file");
             None

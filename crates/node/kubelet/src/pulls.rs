@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use crate::agent::Node;
-use crate::docker_config::node_credentials;
+use crate::docker_config::mounted_or_node_credentials;
 use crate::pull_records::Holder;
 use crate::{node_status, now};
 
@@ -192,9 +192,7 @@ async fn credentials(node: &Arc<Node>, pod: &Pod, repository: &str) -> Vec<PullC
     let of_pod = keyring.lookup(repository).into_iter();
     let of_pod = of_pod.map(|auth| PullCredentials { holder: Some(Holder::of(&auth)), auth });
 
-    let config = &node.config;
-    let home = node.config.images.credential_providers.home.as_deref();
-    let of_node = node_credentials(&config.pods_dir, home, repository).into_iter();
+    let of_node = mounted_or_node_credentials(&node.config, repository).into_iter();
     // Every Pod of the node could have pulled with these.
     let of_node = of_node.map(|auth| PullCredentials { auth, holder: None });
     of_pod

@@ -143,10 +143,9 @@ impl Translation {
             return self.unsupported(field, remedy);
         }
 
-        if host.trim_end_matches('/') == node.trim_end_matches('/') && !is_read_only {
-            return;
-        }
-        if SYSTEM_DIRS.iter().any(|dir| below(node, dir).is_some()) {
+        let is_same_path = host.trim_end_matches('/') == node.trim_end_matches('/');
+        let is_seen = is_same_path || node == "/var/lib/kubelet/config.json";
+        if !is_seen && SYSTEM_DIRS.iter().any(|dir| below(node, dir).is_some()) {
             self.warn(field, &format!("only hostPath volumes see {node}, and knarr does not"));
         }
 

@@ -84,6 +84,11 @@ pub struct NodeFlags {
     /// May be repeated.
     #[arg(long, value_name = "PATHS")]
     pub mount: Vec<knarr_kubelet::NodeMount>,
+    /// Give each node its own, empty file system for hostPath volumes, as in kind.
+    ///
+    /// It is deleted with the cluster. Volumes see the host's files through --mount.
+    #[arg(long)]
+    pub private_host_paths: bool,
     /// IP addresses of the node [default: the host's default IP in each family].
     ///
     /// One per IP family; for dual-stack, list the primary address first.

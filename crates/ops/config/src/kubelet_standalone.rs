@@ -19,13 +19,14 @@ use crate::node::{KubeletSettings, NodeSettings};
 /// Upstream's default.
 const CONTAINERD: &str = "unix:///run/containerd/containerd.sock";
 /// The node flags that configure the embedded runtime or the network components.
-const AGENT_ONLY: [&str; 13] = [
+const AGENT_ONLY: [&str; 14] = [
     "cni_bin_dir",
     "cni_conf_dir",
     "former_node_name",
     "image_archives",
     "node_external_ip",
     "node_index",
+    "private_host_paths",
     "private_registry",
     "publish",
     "selinux",

@@ -21,6 +21,7 @@ pub mod etcd;
 pub mod feature_gates;
 pub mod gateway;
 pub mod host_network;
+mod host_paths;
 pub mod instance;
 pub mod k3s;
 mod kube_proxy_config;

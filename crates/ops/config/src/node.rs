@@ -23,8 +23,8 @@ use crate::container_runtime::RuntimeConfig;
 use crate::dns::DnsSettings;
 use crate::kubelet::NodeFlags;
 use crate::publish::Published;
-use crate::ranges;
 use crate::registration::{Label, taints};
+use crate::{host_paths, ranges};
 
 /// A node's paths and network configuration.
 pub struct NodeSettings {
@@ -111,7 +111,7 @@ impl NodeFlags {
             seccomp_default: seccomp_default(self),
             features: self.feature_gates.enabled,
             system_logs_dir: self.root_dir.join("var/log"),
-            mounts: self.mount.clone(),
+            mounts: host_paths::mounts(self)?,
             configuration: self.configuration.0.clone(),
             images: images(self, providers, paths.image_archives)?,
             eviction: resources.eviction()?,

@@ -1,6 +1,7 @@
 //! `--per-node`: the flags that can differ between the nodes of `knarr up --nodes`.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use knarr_kubelet::NodeMount;
 use knarr_pod_api_core::taint::Taint;
@@ -55,8 +56,15 @@ impl UpFlags {
         node
     }
 
+    /// The host paths of all nodes' mounts.
+    pub fn mount_sources(&self) -> BTreeSet<PathBuf> {
+        let mounts = (1..=self.nodes).flat_map(|number| self.node_flags(number).mount);
+        mounts.map(|mount| PathBuf::from(mount.host())).collect()
+    }
+
     /// Refuses a mount whose host path is missing. For one from kind's or k3d's file it returns a
-    /// warning instead: those tools start, because Docker creates the directory.
+    /// warning instead: those tools start, because Docker creates the directory. With private host
+    /// paths, knarr creates it too.
     pub fn check_mounts(&self, state: Option<&Remembered>) -> Result<Vec<String>, Fatal> {
         let per_node_mounts = self.per_node.iter().filter_map(|setting| match &setting.value {
             Value::Mount(mount) => Some(("per-node", mount)),
@@ -78,7 +86,14 @@ impl UpFlags {
                     "{message}, or change --{flag} (`--forget {flag}` drops a remembered one)"
                 )));
             }
-            warnings.push(format!("warning: {message}"));
+
+            if self.node.private_host_paths {
+                std::fs::create_dir_all(mount.host()).map_err(|error| {
+                    Fatal(format!("failed to create {} for a mount: {error}", mount.host()))
+                })?;
+            } else {
+                warnings.push(format!("warning: {message}"));
+            }
         }
 
         warnings.dedup();

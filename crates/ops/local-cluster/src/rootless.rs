@@ -6,6 +6,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -22,6 +23,8 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 
 /// The role of the process that waits outside. The root directory and a command line follow it.
 const ENTER: &str = "enter";
+/// The variable with the [`file_id`] that each mount's source has on the host.
+const MOUNT_IDS: &str = "_KNARR_MOUNT_IDS";
 
 /// Runs a role of the hidden subcommand.
 pub fn main(args: &[OsString]) -> ExitCode {
@@ -47,12 +50,17 @@ fn wait_outside(root: &Path, line: &[OsString]) -> io::Result<ExitCode> {
 }
 
 /// Starts a cluster's namespaces, and returns the command that runs this command line in them.
-pub fn start(root: &Path, data: &Path) -> Result<Command, Fatal> {
+pub fn start(
+    root: &Path,
+    data: &Path,
+    mounts: impl IntoIterator<Item = PathBuf>,
+) -> Result<Command, Fatal> {
     let program = std::env::current_exe()?;
     let of_user = ["HOME", "KUBECONFIG", "XDG_CONFIG_HOME"]
         .into_iter()
         .filter_map(std::env::var_os)
-        .map(PathBuf::from);
+        .map(PathBuf::from)
+        .chain(mounts);
     let needed: Vec<_> = of_user.chain([data, &program, Path::new(".")].map(Into::into)).collect();
     Machine::new(root).start(&needed)?;
     let mut command = Command::new(program);
@@ -65,7 +73,11 @@ pub fn start(root: &Path, data: &Path) -> Result<Command, Fatal> {
 pub fn exec_up(flags: &UpFlags) -> Result<(), Fatal> {
     refuse_host_flags(flags)?;
     let root = &flags.node.root_dir;
-    let mut command = start(root, &flags.server.data_dir)?;
+    let mut command = start(root, &flags.server.data_dir, flags.mount_sources())?;
+
+    let ids: Vec<String> = flags.mount_sources().iter().map(|path| file_id(path)).collect();
+    command.env(MOUNT_IDS, ids.join(","));
+
     Machine::new(root).allow_loopback(&flags.allow_host_loopback)?;
     Err(command.exec().into())
 }
@@ -127,6 +139,38 @@ pub fn adapt(flags: &mut UpFlags) -> Result<(), Fatal> {
         let address =
             |it: &Family| if *it == Family::V4 { IpAddr::V4(NODE) } else { NODE_V6.into() };
         flags.node.node_ip = families.iter().map(address).collect();
+    }
+
+    check_mounts_are_visible(flags)
+}
+
+/// A file's device and inode; empty if it cannot be reached.
+fn file_id(path: &Path) -> String {
+    path.metadata().map(|it| format!("{}:{}", it.dev(), it.ino())).unwrap_or_default()
+}
+
+/// Refuses a mount whose source is hidden by a directory of the node. Without private host paths
+/// it is a warning, because earlier releases started such clusters.
+fn check_mounts_are_visible(flags: &UpFlags) -> Result<(), Fatal> {
+    let ids = std::env::var(MOUNT_IDS).unwrap_or_default();
+    for (path, id) in flags.mount_sources().iter().zip(ids.split(',')) {
+        if id.is_empty() || file_id(path) == id {
+            continue;
+        }
+
+        let message = format!(
+            "a rootless node cannot mount the host's {}: choose another path, or use sudo; a mount \
+             that was added later needs `knarr down --stop-containers` first",
+            path.display()
+        );
+        if flags.node.private_host_paths {
+            return Err(Fatal(message));
+        }
+
+        // Logging has not started yet.
+        let warning = selection::qualify(&message);
+        eprintln!("knarr: {warning}");
+        sd_notify::warning(&warning);
     }
     Ok(())
 }

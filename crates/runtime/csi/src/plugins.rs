@@ -248,11 +248,21 @@ impl Registration {
     }
 
     /// A plugin's endpoint, by default its registration socket.
-    fn endpoint<'a>(&'a self, plugin: &'a PluginInfo) -> &'a Path {
-        match &*plugin.endpoint {
-            "" => &self.socket,
-            endpoint => Path::new(endpoint),
+    fn endpoint(&self, plugin: &PluginInfo) -> PathBuf {
+        if plugin.endpoint.is_empty() {
+            return self.socket.clone();
         }
+
+        // To Pods, the kubelet's directory is /var/lib/kubelet, whatever the node's root.
+        let endpoint = Path::new(&plugin.endpoint);
+        let kubelet_dir = self.socket.ancestors().find(|dir| dir.ends_with("var/lib/kubelet"));
+        let parts = kubelet_dir.zip(endpoint.strip_prefix("/var/lib/kubelet").ok());
+        let translated = parts.map(|(dir, rest)| dir.join(rest));
+
+        // A driver on the host, or one that an earlier release started, has the host's path.
+        translated
+            .filter(|it| it.parent().is_some_and(Path::exists))
+            .unwrap_or_else(|| endpoint.to_owned())
     }
 
     fn set_registered(&self, registered: Option<(PluginType, String)>) {
@@ -265,7 +275,7 @@ impl Registration {
         if self.drivers.dra.get(name).is_ok() {
             return Err(name_in_use(name));
         }
-        let driver = DraDriver::at(self.endpoint(plugin), &plugin.supported_versions)?;
+        let driver = DraDriver::at(&self.endpoint(plugin), &plugin.supported_versions)?;
         self.set_registered(Some((PluginType::Dra, name.clone())));
         self.drivers.dra.insert(name, driver);
         Ok(())
@@ -278,7 +288,7 @@ impl Registration {
             return Err(name_in_use(name));
         }
 
-        let mut driver = Driver::at(self.endpoint(plugin))?;
+        let mut driver = Driver::at(&self.endpoint(plugin))?;
         let info = driver.node_get_info().await?;
         self.set_registered(Some((PluginType::Csi, name.clone())));
 

@@ -77,6 +77,13 @@ impl<'a> Root<'a> {
             }
         }
 
+        let is_own_dir = |dir: &Path| is_among(&PRIVATE, dir) || is_among(&MERGED, dir);
+        for path in needed.iter().filter(|it| !it.is_dir() && it.parent().is_some_and(is_own_dir)) {
+            if let Err(error) = root.share_file(path) {
+                tracing::warn!(path = %path.display(), %error, "failed to share a host file");
+            }
+        }
+
         root.link_etc()?;
         root.link(Path::new("../run"), Path::new("/var/run"))?;
         root.mount_new("tmpfs", "/dev/shm", c"mode=1777")?;
@@ -120,6 +127,12 @@ impl<'a> Root<'a> {
             Ok(metadata) if metadata.is_dir() && !is_used => self.bind(path, path),
             _ => Ok(()),
         }
+    }
+
+    /// Makes a file or socket of the host visible.
+    fn share_file(&self, path: &Path) -> io::Result<()> {
+        File::options().create(true).append(true).open(self.path(path))?;
+        Ok(mount_bind_recursive(path, self.path(path))?)
     }
 
     /// Links follow files that the host replaces, which mounts would not.

@@ -1,14 +1,40 @@
 //! `--mount HOST:NODE`: host directories under other paths, for hostPath and local volumes.
 //!
 //! A node of kind or k3d is a container with bind mounts. This node sees the host itself, so the
-//! volumes' paths are translated instead.
+//! volumes' paths are translated instead. The same gives a node its own directories. It keeps nodes
+//! apart, and is no security boundary.
 
 use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 use core::fmt;
 use core::str::FromStr;
 
+use knarr_oci_core::cri::Mount;
+
 use crate::storage::volumes::Content;
+
+/// The directories that are below the root directory of every node.
+const OWN: [&str; 3] = ["/var/lib/kubelet", "/var/log/containers", "/var/log/pods"];
+/// Those that are there too with private host paths.
+const OWN_IF_PRIVATE: [&str; 2] = ["/etc/cni", "/var/log"];
+/// The host's paths that remain visible: the kernel's, and those of CNI plugins, which run there.
+const SHARED: [&str; 6] = ["/dev", "/proc", "/sys", "/opt/cni", "/var/lib/calico", "/var/lib/cni"];
+/// The same below `/run` and `/var/run`.
+const SHARED_IN_RUN: [&str; 4] = ["calico", "cilium", "flannel", "netns"];
+/// Files of the operating system that Pods expect on any node.
+const SHARED_READ_ONLY: [&str; 10] = [
+    "/etc/group",
+    "/etc/hosts",
+    "/etc/localtime",
+    "/etc/machine-id",
+    "/etc/os-release",
+    "/etc/passwd",
+    "/etc/resolv.conf",
+    "/etc/ssl/certs",
+    "/lib/modules",
+    "/usr/share/ca-certificates",
+];
 
 /// A host path, and the path by which volumes refer to it. Neither ends in a slash.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +45,10 @@ pub struct NodeMount {
 }
 
 impl NodeMount {
+    fn new(host: &str, node: &str) -> Self {
+        Self { host: normalized(host), node: normalized(node), is_read_only: false }
+    }
+
     /// The path on the host.
     pub fn host(&self) -> &str {
         if self.host.is_empty() { "/" } else { &self.host }
@@ -50,6 +80,61 @@ fn normalized(path: &str) -> String {
     parts.map(|part| format!("/{part}")).collect()
 }
 
+/// The rest of `path` if it is `dir` or below it.
+fn below<'a>(path: &'a str, dir: &str) -> Option<&'a str> {
+    path.strip_prefix(dir).filter(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// The mounts that a node with this `--root-dir` has before those of `--mount`. With a
+/// `private_dir`, that directory stands for all other paths.
+pub fn built_in(root: &str, private_dir: Option<&str>) -> Vec<NodeMount> {
+    let in_root = |path: &str| NodeMount::new(&format!("{root}{path}"), path);
+    let mut mounts = Vec::from(OWN.map(in_root));
+    let Some(dir) = private_dir else {
+        mounts.retain(|mount| mount.host != mount.node);
+        return mounts;
+    };
+
+    mounts.extend(OWN_IF_PRIVATE.map(in_root));
+    mounts.push(NodeMount::new(dir, "/"));
+    mounts.push(NodeMount::new(&format!("{dir}/run"), "/var/run"));
+
+    let shared = |path: &str| NodeMount::new(path, path);
+    mounts.extend(SHARED.map(shared));
+    mounts.extend(SHARED_READ_ONLY.map(|path| NodeMount { is_read_only: true, ..shared(path) }));
+    for run in ["/run", "/var/run"] {
+        mounts.extend(SHARED_IN_RUN.map(|name| shared(&format!("{run}/{name}"))));
+    }
+    mounts
+}
+
+/// The host's path for a node's path, and the innermost mount. Of equal mounts, the last wins.
+pub fn resolve<'a>(path: &str, mounts: &'a [NodeMount]) -> Option<(String, &'a NodeMount)> {
+    let path = normalized(path);
+    let matching = mounts.iter().filter_map(|mount| Some((mount, below(&path, &mount.node)?)));
+    let (mount, rest) = matching.max_by_key(|(mount, _)| mount.node.len())?;
+
+    let host_path = format!("{}{rest}", mount.host);
+    Some((if host_path.is_empty() { "/".into() } else { host_path }, mount))
+}
+
+/// Further mounts for a container that has the kubelet's directories at their usual paths. The
+/// targets of log links and the paths in CSI calls are the host's, so it needs them there too.
+pub fn host_aliases(of_container: &[Mount], of_node: &[NodeMount]) -> Vec<Mount> {
+    let needs_alias = |mount: &&Mount| {
+        let path = &mount.container_path;
+        let is_kubelets = path == "/var/log" || OWN.iter().any(|dir| below(path, dir).is_some());
+        let is_translated = resolve(path, of_node).is_some_and(|(it, _)| it == mount.host_path);
+        let is_in_root = mount.host_path.ends_with(path.as_str()) && mount.sub_path.is_empty();
+        let is_covered =
+            of_container.iter().any(|it| below(&mount.host_path, &it.container_path).is_some());
+        is_kubelets && is_translated && is_in_root && !is_covered
+    };
+
+    let alias = |mount: &Mount| Mount { container_path: mount.host_path.clone(), ..mount.clone() };
+    of_container.iter().filter(needs_alias).map(alias).collect()
+}
+
 /// Applies the innermost mount to a hostPath or a static local volume. Returns whether the volume
 /// must be read-only.
 pub fn translate(content: &mut Content, mounts: &[NodeMount]) -> bool {
@@ -57,17 +142,8 @@ pub fn translate(content: &mut Content, mounts: &[NodeMount]) -> bool {
         return false;
     };
 
-    let full_path = normalized(path);
-    let matching = mounts.iter().filter_map(|mount| {
-        let rest = full_path.strip_prefix(&mount.node)?;
-        (rest.is_empty() || rest.starts_with('/')).then_some((mount, rest))
-    });
-    let Some((mount, rest)) = matching.max_by_key(|(mount, _)| mount.node.len()) else {
-        return false;
-    };
-
-    let host_path = format!("{}{rest}", mount.host);
-    *path = if host_path.is_empty() { "/".into() } else { host_path };
+    let Some((host_path, mount)) = resolve(path, mounts) else { return false };
+    *path = host_path;
 
     // `fsGroup` would change the owner of a local volume's files.
     if let Content::Local { path, .. } = content
@@ -105,5 +181,47 @@ mod tests {
         for bad in ["", "/a", "a:/b", "/a:b", "/a:/b:rw", "/a:ro"] {
             assert!(bad.parse::<NodeMount>().is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn node_has_its_own_kubelet_directories_and_optionally_all_others() {
+        assert!(built_in("/", None).is_empty());
+
+        for (path, shared, private) in [
+            ("/var/log/pods", "/n/var/log/pods", "/n/var/log/pods"),
+            ("/var/lib/kubelet/pods", "/n/var/lib/kubelet/pods", "/n/var/lib/kubelet/pods"),
+            ("/var/log", "/var/log", "/n/var/log"),
+            ("/mnt/data", "/mnt/data", "/p/mnt/data"),
+            ("/", "/", "/p"),
+            ("/var/run/a.sock", "/var/run/a.sock", "/p/run/a.sock"),
+            ("/dev/null", "/dev/null", "/dev/null"),
+            ("/src/a", "/src/a", "/src/a"),
+            ("/etc/hosts", "/hosts", "/hosts"),
+        ] {
+            for (private_dir, expected) in [(None, shared), (Some("/p"), private)] {
+                let mut mounts = built_in("/n", private_dir);
+                mounts.push(NodeMount::new("/src", "/src"));
+                mounts.push(NodeMount::new("/hosts", "/etc/hosts"));
+
+                let resolved = resolve(path, &mounts).map(|(path, _)| path);
+                assert_eq!(resolved.as_deref().unwrap_or(path), expected);
+            }
+        }
+    }
+
+    #[test]
+    fn kubelet_directory_is_also_mounted_at_its_host_path() {
+        let mount = |host: &str, container: &str| Mount {
+            host_path: host.into(),
+            container_path: container.into(),
+            readonly: true,
+            ..Mount::default()
+        };
+        let aliases = |mounts: &[Mount]| host_aliases(mounts, &built_in("/n", None));
+        let logs = "/n/var/log/pods";
+
+        assert_eq!(aliases(&[mount(logs, "/var/log/pods")]), [mount(logs, logs)]);
+        assert!(aliases(&[mount(logs, "/logs"), mount("/a", "/var/log/pods")]).is_empty());
+        assert!(aliases(&[mount(logs, "/var/log/pods"), mount("/n", "/n")]).is_empty());
     }
 }

@@ -9,7 +9,9 @@ use knarr_kubelet_core::env::{self, DownwardContext};
 use knarr_kubelet_core::env_file::{self, EnvFiles};
 use knarr_kubelet_core::nvidia::GpuRequest;
 use knarr_kubelet_core::volumes::relabelled;
-use knarr_kubelet_core::{Observed, OrFail, StepError, huge_pages, target_id, termination};
+use knarr_kubelet_core::{
+    Observed, OrFail, StepError, huge_pages, node_mounts, target_id, termination,
+};
 use knarr_mount::beneath;
 use knarr_oci_core::cri::{ContainerConfig, PodSandboxStatus};
 use knarr_typed_core::{Container, Pod};
@@ -88,6 +90,9 @@ impl StartContext<'_> {
             mount.readonly |= self.volumes.is_read_only(&mount.host_path);
         }
         files::prepare_sub_paths(container, &config.mounts)?;
+
+        let aliases = node_mounts::host_aliases(&config.mounts, &node.config.mounts);
+        config.mounts.extend(aliases);
 
         config
             .annotations
