@@ -64,6 +64,9 @@ pub struct Published {
     pub port: u16,
     /// The node whose host port gets the connections if neither has the port.
     pub node: Option<IpAddr>,
+    /// Whether that node is tried first.
+    #[serde(default)]
+    pub prefers_node: bool,
 }
 
 /// The proxy's configuration.
@@ -77,6 +80,9 @@ pub struct Config {
     pub gateway: Option<IpAddr>,
     /// Its ports that get a listener even before it binds them.
     pub gateway_ports: Vec<u16>,
+    /// Whether only the ports of `--publish` get a listener.
+    #[serde(default)]
+    pub is_published_only: bool,
 }
 
 /// Why a port of `--publish` cannot be bound.
@@ -209,7 +215,7 @@ impl Proxy {
     ) {
         let published_ports = self.published_on_loopback();
         let network = self.config.network();
-        let Config { published, gateway, gateway_ports, .. } = self.config;
+        let Config { published, gateway, gateway_ports, is_published_only, .. } = self.config;
         let (recorder, _recording) = Recorder::start();
         let source = EventSource { component: "kube-proxy", host: node_name };
 
@@ -221,7 +227,12 @@ impl Proxy {
         let nodes: Vec<IpAddr> = published.iter().filter_map(|it| it.node).collect();
         for (published, listeners) in published.into_iter().zip(self.listeners) {
             let forwarder = Forwarder::new(published.port, targets.subscribe());
-            let forwarder = Forwarder { node: published.node, nodes: nodes.clone(), ..forwarder };
+            let forwarder = Forwarder {
+                node: published.node,
+                prefers_node: published.prefers_node,
+                nodes: nodes.clone(),
+                ..forwarder
+            };
             match listeners {
                 Ok(listeners) => forwarder.spawn(listeners, &mut tasks),
                 Err(error) => {
@@ -251,7 +262,7 @@ impl Proxy {
 
             let mut wanted = gateway_targets.clone();
             wanted.extend(services.automatic(network, gateway));
-            wanted.retain(|port, _| !published_ports.contains(port));
+            wanted.retain(|port, _| !is_published_only && !published_ports.contains(port));
             for (port, error) in automatic.sync_listeners(wanted, network) {
                 let event = services.bind_failure(port, &error.to_string());
                 warn!(port, "{}", event.message);
@@ -307,6 +318,7 @@ struct Forwarder {
     targets: CurrentTargets,
     /// See [`Published::node`].
     node: Option<IpAddr>,
+    prefers_node: bool,
     /// Those of all published ports.
     nodes: Vec<IpAddr>,
     last_warning: Mutex<Option<Instant>>,
@@ -314,7 +326,14 @@ struct Forwarder {
 
 impl Forwarder {
     fn new(port: u16, targets: CurrentTargets) -> Self {
-        Self { port, targets, node: None, nodes: Vec::new(), last_warning: Mutex::default() }
+        Self {
+            port,
+            targets,
+            node: None,
+            prefers_node: false,
+            nodes: Vec::new(),
+            last_warning: Mutex::default(),
+        }
     }
 
     fn spawn(self, listeners: Vec<Listener>, tasks: &mut JoinSet<()>) {
@@ -363,12 +382,16 @@ impl Forwarder {
         let is_loop = peer == local && self.nodes.contains(&local.to_canonical());
         let host_port =
             if is_loop { None } else { self.node.map(|ip| SocketAddr::new(ip, self.port)) };
-        let target = service_target.or(host_port).ok_or_else(|| io::Error::other(NO_TARGET))?;
 
-        let backend = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(target))
-            .await
-            .unwrap_or_else(|elapsed| Err(elapsed.into()))
-            .map_err(|error| io::Error::other(format!("{target}: {error}")))?;
+        let backend = match (host_port, service_target) {
+            // The node refuses the connection unless a Pod holds the port.
+            (Some(node), Some(service)) if self.prefers_node => match dial(node).await {
+                Ok(backend) => backend,
+                Err(_) => dial(service).await?,
+            },
+            (_, Some(target)) | (Some(target), None) => dial(target).await?,
+            (None, None) => return Err(io::Error::other(NO_TARGET)),
+        };
         client.set_nodelay(true)?;
         backend.set_nodelay(true)?;
 
@@ -387,6 +410,13 @@ impl Forwarder {
         *last = Some(Instant::now());
         warn!(port, %error, "failed to forward a connection; logged at most once a minute");
     }
+}
+
+async fn dial(target: SocketAddr) -> io::Result<TcpStream> {
+    tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(target))
+        .await
+        .unwrap_or_else(|elapsed| Err(elapsed.into()))
+        .map_err(|error| io::Error::other(format!("{target}: {error}")))
 }
 
 #[cfg(test)]
@@ -438,5 +468,23 @@ mod tests {
         let mut failures =
             || automatic.sync_listeners([(at.port(), at)].into(), Network::Host).len();
         assert_eq!([failures(), failures()], [1, 0]);
+    }
+
+    #[tokio::test]
+    async fn mapped_port_stays_with_the_pod_that_holds_it() {
+        let pod = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let host_port = pod.local_addr().unwrap();
+        let gateway = bind();
+        let service = gateway.local_addr().unwrap();
+        let client = TcpStream::connect(service).await.unwrap();
+
+        let (_publish, targets) =
+            watch::channel(Some(Targets::from([(host_port.port(), service)])));
+        let forwarder = Forwarder::new(host_port.port(), targets);
+        let forwarder = Forwarder { node: Some(host_port.ip()), prefers_node: true, ..forwarder };
+        assert_eq!(forwarder.connect(&client).await.unwrap().peer_addr().unwrap(), host_port);
+
+        drop(pod);
+        assert_eq!(forwarder.connect(&client).await.unwrap().peer_addr().unwrap(), service);
     }
 }

@@ -913,3 +913,16 @@ fn probe_closes_its_connection_and_hook_accepts_gzip() {
         {"name": "Accept-Encoding", "value": "br"}]);
     assert_eq!(last_headers(custom), ["Accept: */*"; 2]);
 }
+
+#[test]
+fn host_ports_of_a_private_node_are_bound_to_its_addresses() {
+    use knarr_oci_core::cri::{PodSandboxConfig, PortMapping};
+
+    let on = |ip: &str| PortMapping { host_port: 80, host_ip: ip.into(), ..Default::default() };
+    let port_mappings = vec![on(""), on("127.0.0.1")];
+    let mut sandbox = PodSandboxConfig { port_mappings, ..Default::default() };
+
+    let addresses = ["10.44.0.1", "fd44::1"].map(String::from);
+    knarr_kubelet_core::config::bind_host_ports(&mut sandbox, &addresses);
+    assert_eq!(sandbox.port_mappings, ["10.44.0.1", "fd44::1", "127.0.0.1"].map(on));
+}

@@ -88,6 +88,8 @@ pub struct NodeConfig {
     pub system_logs_dir: PathBuf,
     /// Host directories that volumes refer to by other paths.
     pub mounts: Vec<crate::NodeMount>,
+    /// Whether host ports are only on the node's addresses, and not on all of the machine's.
+    pub is_private: bool,
     /// The effective configuration, as upstream's KubeletConfiguration.
     pub configuration: Value,
     /// Image pull and garbage collection settings.

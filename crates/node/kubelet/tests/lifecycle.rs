@@ -126,6 +126,7 @@ impl Fixture {
             logs_dir: dir.path().join("logs"),
             system_logs_dir: dir.path().join("log"),
             mounts: Vec::new(),
+            is_private: false,
             configuration: Value::Null,
             images: ImageConfig { archives_dir: dir.path().join("archives"), ..Default::default() },
             sysctls: Default::default(),

@@ -163,6 +163,12 @@ impl PreparedNode {
         [self.config.address].into_iter().chain(self.config.second_address).collect()
     }
 
+    /// Empty for all of the machine's addresses.
+    fn node_port_addresses(&self) -> Vec<Cidr> {
+        let addresses = if self.config.is_private { self.addresses() } else { Vec::new() };
+        addresses.into_iter().filter_map(|ip| Cidr::new(ip, Family::of(ip).bits())).collect()
+    }
+
     /// Removes the kernel state of disabled add-ons, which would shadow their replacements.
     async fn remove_disabled(&self) -> Result<(), Fatal> {
         let instance = &self.config.instance;
@@ -240,8 +246,8 @@ impl PreparedNode {
         let proxy_config = ProxyConfig {
             node_name: self.config.name.clone(),
             instance: self.config.instance.clone(),
+            node_port_addresses: self.node_port_addresses(),
             cluster_cidrs: self.cluster_cidrs,
-            node_port_addresses: Vec::new(),
             local_node_cidrs: self.local_node_cidrs,
         };
         let runs_proxy = self.proxy_listeners.is_some();
@@ -561,6 +567,7 @@ pub(super) fn node_config(
         logs_dir: paths.logs,
         system_logs_dir: kubelet.system_logs_dir,
         mounts: kubelet.mounts,
+        is_private: kubelet.is_private,
         configuration: kubelet.configuration,
         images: kubelet.images,
         eviction: kubelet.eviction,

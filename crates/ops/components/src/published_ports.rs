@@ -34,11 +34,14 @@ pub fn config(
     node_ip: IpAddr,
     gateway: Option<IpAddr>,
 ) -> loopback::Config {
+    // At the address of root's first node, a program of the host may answer instead of a Pod.
+    let prefers_first_node = settings.is_private || selection::is_rootless();
     let published = settings.published.iter().map(|wanted| loopback::Published {
         address: wanted.address,
         host_port: wanted.host_port,
         port: wanted.port,
         node: wanted.node.map(|_| wanted.node_address.unwrap_or(node_ip)),
+        prefers_node: prefers_first_node || wanted.node_address.is_some(),
     });
 
     loopback::Config {
@@ -47,5 +50,6 @@ pub fn config(
         is_rootless: selection::is_rootless(),
         gateway,
         gateway_ports: settings.gateway_ports.clone(),
+        is_published_only: settings.is_private,
     }
 }

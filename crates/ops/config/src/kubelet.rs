@@ -59,6 +59,9 @@ pub struct NodeFlags {
     /// The gateway's ports, for the first node of a rootless cluster.
     #[arg(skip)]
     pub gateway_ports: Vec<u16>,
+    /// Whether the host's own addresses serve only the ports of `--publish`, as in kind.
+    #[arg(skip)]
+    pub is_private: bool,
     /// Name of the node [default: the previously used name, or the host name].
     #[arg(long, value_name = "NAME")]
     pub node_name: Option<String>,

@@ -32,6 +32,8 @@ pub struct NodeSettings {
     /// If empty, the addresses are detected.
     pub addresses: Vec<IpAddr>,
     pub published: Vec<Published>,
+    /// See [`NodeFlags::is_private`].
+    pub is_private: bool,
     /// The gateway's ports that this node holds on the host, even without an Ingress.
     pub gateway_ports: Vec<u16>,
     /// The network of the child nodes, which this node masquerades.
@@ -56,6 +58,7 @@ pub struct KubeletSettings {
     pub features: knarr_api_core::Features,
     pub system_logs_dir: PathBuf,
     pub mounts: Vec<knarr_kubelet::NodeMount>,
+    pub is_private: bool,
     pub configuration: Value,
     pub images: ImageConfig,
     pub eviction: EvictionConfig,
@@ -84,6 +87,7 @@ impl NodeFlags {
             paths: self.paths(),
             addresses: self.node_ip.clone(),
             published: self.publish.clone(),
+            is_private: self.is_private,
             local_node_cidrs: self.local_node_cidrs.clone(),
             dns: self.dns.settings(),
             encryption: if self.wireguard { Encryption::WireGuard } else { Encryption::None },
@@ -112,6 +116,7 @@ impl NodeFlags {
             features: self.feature_gates.enabled,
             system_logs_dir: self.root_dir.join("var/log"),
             mounts: host_paths::mounts(self)?,
+            is_private: self.is_private,
             configuration: self.configuration.0.clone(),
             images: images(self, providers, paths.image_archives)?,
             eviction: resources.eviction()?,

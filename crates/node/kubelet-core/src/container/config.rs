@@ -128,6 +128,18 @@ pub fn forwards_host_ports(pod: &Pod) -> bool {
     !host_network(pod) && mappings.any(|mapping| mapping.host_port > 0)
 }
 
+/// Limits the host ports that are for all addresses to these.
+pub fn bind_host_ports(sandbox: &mut cri::PodSandboxConfig, addresses: &[String]) {
+    for mapping in core::mem::take(&mut sandbox.port_mappings) {
+        if mapping.host_port > 0 && matches!(&*mapping.host_ip, "" | "0.0.0.0" | "::") {
+            let bound = |ip: &String| cri::PortMapping { host_ip: ip.clone(), ..mapping.clone() };
+            sandbox.port_mappings.extend(addresses.iter().map(bound));
+        } else {
+            sandbox.port_mappings.push(mapping);
+        }
+    }
+}
+
 /// Removes the host ports that the cluster itself needs, so that no runtime forwards them.
 pub fn drop_reserved_ports(sandbox: &mut cri::PodSandboxConfig, reserved: &ReservedPorts) {
     sandbox.port_mappings.retain(|mapping| {

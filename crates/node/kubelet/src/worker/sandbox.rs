@@ -94,6 +94,9 @@ pub(super) fn sandbox_config(
     if let Some(limit) = node.config.pod_pids_limit {
         wanted.linux.resources.get_or_insert_default().pids_limit = limit.into();
     }
+    if node.config.is_private {
+        config::bind_host_ports(&mut wanted, &Vec::from_iter(node.config.addresses()));
+    }
 
     config::check_runtime(pod, &node.runtime_version.runtime_name)?;
     if !config::host_network(pod) {
