@@ -15,6 +15,7 @@ pub(crate) mod gateway;
 pub(crate) mod history;
 pub(crate) mod hollow;
 pub(crate) mod images;
+pub(crate) mod kind;
 pub(crate) mod kube_apiserver;
 pub(crate) mod kube_controller_manager;
 pub(crate) mod kube_proxy;

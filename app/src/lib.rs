@@ -59,6 +59,9 @@ pub fn run(linkage: Linkage) -> ExitCode {
     if args.get(1).is_some_and(|arg| arg == data_plane::program::SUBCOMMAND) {
         return data_plane::program::main(&args[2..]);
     }
+    if let Some(code) = commands::kind::main(&args) {
+        return code;
+    }
 
     match cli::run(args) {
         Ok(code) => code,

@@ -1,5 +1,7 @@
 //! Clusters as kind's and k3d's users have them: names, remembered flags, ports and cluster files.
 
+mod as_kind;
+
 use std::fs;
 use std::net::TcpListener;
 use std::process::Command;

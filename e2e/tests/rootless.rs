@@ -341,3 +341,36 @@ fn quickstart_serves_its_page_without_root() {
         user.run("repository/scripts/quickstart --reset").success();
     });
 }
+
+#[test]
+fn kind_mounts_the_files_of_the_host_or_refuses() {
+    alone(|machine| {
+        let user = User::new(machine, "ann:200000:65536", String::new());
+        std::os::unix::fs::symlink("knarr", machine.path("kind")).unwrap();
+        fs::write("/run/model", "weights").unwrap();
+        let create = |source: &str| {
+            let head = "kind: Cluster\napiVersion: kind.x-k8s.io/v1alpha4";
+            let nodes =
+                format!("nodes:\n- extraMounts: [{{hostPath: {source}, containerPath: /m}}]");
+            user.run(&format!("echo '{head}\n{nodes}' | kind create cluster --config -"))
+        };
+
+        assert!(create("/var/lib").failure().contains("cannot mount the host's /var/lib"));
+        create("/var/run/model").success();
+        user.run("kind load image-archive busybox").success();
+
+        machine.kubectl("wait --for create serviceaccount/default");
+        machine.apply(
+            "apiVersion: v1\nkind: Pod\nmetadata: {name: reader}\n\
+             spec: {volumes: [{name: m, hostPath: {path: /m}}], containers: [{name: c, \
+             image: 'busybox:1', command: [sleep, '1000'], \
+             volumeMounts: [{name: m, mountPath: /m}]}]}",
+        );
+        machine.wait("pod/reader", "condition=Ready");
+        assert_eq!(user.exec("reader", "cat /m").success(), "weights");
+
+        user.run("kind delete cluster").success();
+        assert_eq!(user.run("ls -A ~/.local/share").success(), "");
+        fs::remove_file("/run/model").unwrap();
+    });
+}

@@ -74,6 +74,9 @@ pub(crate) enum ImagesCommand {
         /// Name for the image, in addition to those in the archive.
         #[arg(long, value_name = "NAME")]
         image_name: Option<String>,
+        /// Local nodes to import on [default: all].
+        #[arg(long, value_name = "NAME", value_delimiter = ',')]
+        only_nodes: Vec<String>,
     },
     /// Pull an image from its registry.
     Pull(PullFlags),
@@ -109,7 +112,7 @@ pub(crate) enum ImagesCommand {
 /// Opens the command's input files, and starts `docker save` or `podman save`. It starts no thread
 /// and touches no store, so that a rootless cluster's namespaces can be entered afterwards.
 pub(crate) fn open_sources(flags: &ImagesFlags) -> Result<Sources, Fatal> {
-    let ImagesCommand::Import { sources, image_name } = &flags.command else {
+    let ImagesCommand::Import { sources, image_name, .. } = &flags.command else {
         return Ok(Sources::default());
     };
     if image_name.is_some() && sources.len() > 1 {
@@ -122,8 +125,8 @@ pub(crate) fn open_sources(flags: &ImagesFlags) -> Result<Sources, Fatal> {
 pub(crate) fn run(flags: ImagesFlags, sources: Sources) -> Result<(), Fatal> {
     let stores = Stores::open(NodePaths::new(&flags.root_dir))?;
     match flags.command {
-        ImagesCommand::Import { image_name, .. } => {
-            import::run(&stores, sources, image_name.as_deref())
+        ImagesCommand::Import { image_name, only_nodes, .. } => {
+            import::run(&stores.only(&only_nodes)?, sources, image_name.as_deref())
         }
         ImagesCommand::Export { image, file } => {
             let (node, reference) = &stores.with_image(&image)?[0];

@@ -39,7 +39,8 @@ const BACKUP_ADVICE: &str =
 /// Marks a directory whose removal has begun, so that an interrupted reset can be repeated.
 const TOMBSTONE: &str = ".knarr-reset";
 /// Files that only a data directory has.
-const SERVER_ENTRIES: [&str; 6] = [
+const SERVER_ENTRIES: [&str; 7] = [
+    knarr_config::named_clusters::KIND_MARKER,
     "last-start.json",
     "store/LOCK",
     "admin.kubeconfig",

@@ -93,7 +93,7 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
         let ready_servers = servers.all_ready().await?;
         tokio::join!(data_plane.ready(), plane.wait_for_gateway());
 
-        announce_ready(&flags, &plane, &node_names[0], &ready_nodes, &ready_servers, began).await;
+        announce_ready(&flags, &plane, &node_names, &ready_nodes, &ready_servers, began).await;
         progress.send_replace(Progress::Ready);
         std::future::pending::<Result<(), Fatal>>().await
     };
@@ -127,12 +127,14 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
 async fn announce_ready(
     flags: &UpFlags,
     plane: &ControlPlane,
-    first_node: &str,
+    node_names: &[String],
     nodes: &[String],
     servers: &[String],
     began: Instant,
 ) {
-    mark_control_plane(&plane.server, first_node).await;
+    for name in node_names.iter().take(flags.kind_control_planes.unwrap_or(1).into()) {
+        mark_control_plane(&plane.server, name).await;
+    }
     started::when_ready(flags, plane).await;
     print_ready(flags, plane, &[("node", nodes), ("server", servers)], began);
 }
@@ -248,6 +250,11 @@ async fn choose_addresses(
     let mut local_nodes =
         LocalNodes { domain: flags.node.dns.cluster_domain.clone(), ..LocalNodes::default() };
     local_nodes.registry_port = flags.registry.port();
+
+    flags.node.is_private = flags.kind_control_planes.is_some();
+    if flags.node.is_private && flags.server.bind_address.is_loopback() {
+        flags.server.host_address = Some(flags.server.bind_address);
+    }
 
     if flags.nodes.max(flags.servers) > 1 {
         return Ok((Some(join_network(flags, &mut local_nodes).await?), local_nodes, None));

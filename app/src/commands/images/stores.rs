@@ -54,6 +54,22 @@ impl Stores {
         [first].into_iter().chain(children).map(open).collect::<Result<_, _>>().map(Self)
     }
 
+    /// The stores of the nodes with these names; all of them if there are no names.
+    pub(super) fn only(mut self, names: &[String]) -> Result<Self, Fatal> {
+        if names.is_empty() {
+            return Ok(self);
+        }
+
+        let name_of = |node: &NodeStore| knarr_node_identity::stored_name(&node.paths.state);
+        let known: Vec<String> = self.0.iter().filter_map(name_of).collect();
+        if let Some(name) = names.iter().find(|name| !known.contains(name)) {
+            return Err(Fatal(format!("unknown node: {name:?}; known: {}", known.join(", "))));
+        }
+
+        self.0.retain(|node| name_of(node).is_some_and(|name| names.contains(&name)));
+        Ok(self)
+    }
+
     pub(super) fn first(&self) -> &NodeStore {
         &self.0[0]
     }

@@ -48,6 +48,9 @@ impl Translation {
         self.translate_containerd_patches(&root.get("containerdConfigPatches"), &mounts);
         let remedy = "use containerdConfigPatches for registries";
         self.unsupported(&root.get("containerdConfigPatchesJSON6902"), remedy);
+
+        let workers = nodes.iter().filter(|node| node.value["role"] == "worker").count();
+        self.add_kind_defaults(count - workers, count);
     }
 
     /// The nodes, with the control planes first.

@@ -11,6 +11,7 @@ use crate::Translation;
 use crate::field::Field;
 use crate::nodes::{Mount, on_host};
 
+const REMOVED_VERSIONS: [&str; 2] = ["kubeadm.k8s.io/v1beta1", "kubeadm.k8s.io/v1beta2"];
 const COMPONENTS: [(&str, &str); 3] = [
     ("apiServer", "kube-apiserver-arg"),
     ("controllerManager", "kube-controller-manager-arg"),
@@ -50,6 +51,12 @@ impl Translation {
     }
 
     fn merge_patch(&mut self, patch: &Field<'_>, scope: Scope<'_>) {
+        // Files keep such patches for old node images, with flags that no longer exist.
+        let version = patch.value["apiVersion"].as_str().unwrap_or_default();
+        if self.kind_name.is_some() && REMOVED_VERSIONS.contains(&version) {
+            return self.warn_if_set(patch, "kubeadm has removed its apiVersion, so kind skips it");
+        }
+
         match patch.value["kind"].as_str().unwrap_or_default() {
             // The first node runs `kubeadm init`, and the others `kubeadm join`.
             kind @ ("InitConfiguration" | "JoinConfiguration") => {
@@ -101,6 +108,9 @@ impl Translation {
             self.warn_if_set(&field.get(key), "knarr does not run kubeadm");
         }
 
+        if !field.value["taints"].is_null() {
+            self.nodes_with_taints.extend(scope.numbers);
+        }
         for taint in self.items(&field.get("taints")) {
             let key = self.text(&taint.get("key")).unwrap_or_default();
             let value = self.text(&taint.get("value")).unwrap_or_default();

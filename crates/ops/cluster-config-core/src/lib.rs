@@ -8,10 +8,12 @@
 
 extern crate alloc;
 
+pub mod as_kind;
 mod containerd;
 mod field;
 mod k3d;
 mod kind;
+pub mod kind_args;
 mod kubeadm;
 mod nodes;
 
@@ -22,6 +24,7 @@ use alloc::vec::Vec;
 use knarr_yaml_core::{Document, decode_text, to_json};
 
 use crate::field::Field;
+pub use crate::nodes::image_warning;
 
 /// The size limit of a cluster file, in bytes. It is passed to child processes in a variable.
 pub const MAX_BYTES: usize = 100 << 10;
@@ -52,6 +55,10 @@ pub struct Translation {
     pub errors: Vec<String>,
     /// What has no effect, or another one.
     pub warnings: Vec<String>,
+    /// The cluster's name, if knarr runs [`as_kind`].
+    kind_name: Option<String>,
+    /// The nodes whose taints a kubeadm patch sets.
+    nodes_with_taints: Vec<usize>,
 }
 
 /// Whether a file has the `apiVersion` of kind or k3d, in any version.
@@ -91,6 +98,9 @@ impl Translation {
             (Some("kind.x-k8s.io/v1alpha4"), Some("Cluster")) => {
                 self.translate_kind(&root, context.dir)
             }
+            _ if self.kind_name.is_some() => {
+                return Err("expected a Cluster of kind.x-k8s.io/v1alpha4".into());
+            }
             (Some("k3d.io/v1alpha4" | "k3d.io/v1alpha5"), Some("Simple")) => {
                 self.translate_k3d(&root, context.dir);
             }
@@ -102,7 +112,9 @@ impl Translation {
         }
 
         self.set("storage-classes", "standard");
-        self.set("ingress-classes", "nginx");
+        if self.kind_name.is_none() {
+            self.set("ingress-classes", "nginx");
+        }
         Ok(())
     }
 

@@ -54,6 +54,14 @@ pub(crate) fn on_host(path: &str, mounts: &[Mount]) -> Option<String> {
     Some(format!("{}{rest}", mount.host.trim_end_matches('/')))
 }
 
+/// Why a node image has no effect; `None` for a stock image of knarr's minor version.
+pub fn image_warning(image: &str) -> Option<String> {
+    let version = format!("v1.{}", knarr_api_core::kubernetes_version!(minor));
+    let is_same = image.contains(&format!("kindest/node:{version}."))
+        || image.contains(&format!("rancher/k3s:{version}."));
+    (!is_same).then(|| format!("knarr has no node images, and runs Kubernetes {version}"))
+}
+
 impl Translation {
     /// Every control plane of kind and k3d is also a node.
     pub(crate) fn set_counts(&mut self, field: &Field<'_>, servers: usize, nodes: usize) {
@@ -80,16 +88,8 @@ impl Translation {
     }
 
     pub(crate) fn image(&mut self, field: &Field<'_>) {
-        let version = format!("v1.{}", knarr_api_core::kubernetes_version!(minor));
-        let is_same = |image: String| {
-            image.contains(&format!("kindest/node:{version}."))
-                || image.contains(&format!("rancher/k3s:{version}."))
-        };
-        if !self.text(field).is_some_and(is_same) {
-            self.warn_if_set(
-                field,
-                &format!("knarr has no node images, and runs Kubernetes {version}"),
-            );
+        if let Some(warning) = image_warning(&self.text(field).unwrap_or_default()) {
+            self.warn_if_set(field, &warning);
         }
     }
 

@@ -627,7 +627,8 @@ async fn listen(
         listeners.push(listen_ahead(address).map_err(|error| port_taken(address, &error))?);
     }
 
-    if let Some(address) = config.host_address.map(|ip| SocketAddr::new(ip, port)) {
+    let host_address = config.host_address.filter(|ip| *ip != bound);
+    if let Some(address) = host_address.map(|ip| SocketAddr::new(ip, port)) {
         let listener = knarr_net::listen_on_host(address);
         listeners.push(listener.map_err(|error| port_taken(address, &error))?);
     }

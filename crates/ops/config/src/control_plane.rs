@@ -107,6 +107,12 @@ impl ServerFlags {
 
     /// The name of the cluster and of its context in kubeconfig files.
     pub fn cluster_name(&self) -> String {
+        if let Some(name) = &self.name
+            && named_clusters::kind_name(name, &self.data_dir).is_some()
+        {
+            return name.clone();
+        }
+
         let owner = if selection::is_rootless() { Owner::User } else { Owner::Root };
         named_clusters::context(owner, self.name.as_deref())
     }

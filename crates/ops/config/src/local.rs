@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use knarr_api_core::ip::Cidr;
+use knarr_cluster_config_core::as_kind;
 use knarr_process::parse::duration;
 
 use crate::child_node::{GivenArguments, Inherited};
@@ -103,6 +104,9 @@ pub struct UpFlags {
     /// Marks `knarr create cluster`.
     #[arg(long, hide = true)]
     pub kind_syntax: bool,
+    /// Marks a cluster that was created as `kind`, with its number of control plane nodes.
+    #[arg(long, hide = true)]
+    pub kind_control_planes: Option<u16>,
     /// What the cluster remembers once it is ready.
     #[arg(skip)]
     pub remembered: Option<Remembered>,
@@ -110,6 +114,17 @@ pub struct UpFlags {
     pub server: ServerFlags,
     #[command(flatten)]
     pub node: NodeFlags,
+}
+
+impl UpFlags {
+    /// The name of the `number`th node, counted from 1, given that of the first.
+    pub fn child_node_name(&self, first: &str, number: u16) -> String {
+        let cluster = self.server.name.as_deref().and_then(|it| it.strip_prefix(as_kind::PREFIX));
+        match cluster.zip(self.kind_control_planes) {
+            Some((cluster, control_planes)) => as_kind::node_name(cluster, control_planes, number),
+            None => format!("{first}-{number}"),
+        }
+    }
 }
 
 fn server_count(text: &str) -> Result<u16, String> {

@@ -5,15 +5,18 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use knarr_cluster_config_core::as_kind;
 use knarr_process::kubeconfig;
 use knarr_process::selection::ROOTLESS_VARIABLE;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 const MACHINE: &str = "/var/lib";
 const PREFIX: &str = "knarr-";
+/// Marks the data directory of a cluster that was created as `kind`, and holds its name there.
+pub const KIND_MARKER: &str = "kind-cluster";
 /// A directory with one of these holds a control plane or a node, and not only images.
-const CLUSTER_ENTRIES: [&str; 7] =
-    ["chosen.yaml", "store", "pki", "LOCK", "pid", "node", "runtime"];
+const CLUSTER_ENTRIES: [&str; 8] =
+    ["chosen.yaml", "store", "pki", "LOCK", "pid", "node", "runtime", KIND_MARKER];
 
 /// Who a cluster belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,8 +114,19 @@ impl Home {
     }
 }
 
-pub(crate) fn is_valid_name(name: &str) -> bool {
-    knarr_api_core::names::dns1123_label(name).is_ok()
+pub fn is_valid_name(name: &str) -> bool {
+    check_name(name).is_ok()
+}
+
+/// A name is a DNS label, except that it may have dots, as in kind.
+pub(crate) fn check_name(name: &str) -> knarr_api_core::names::Verdict {
+    knarr_api_core::names::dns1123_label(&name.replace('.', "-"))
+}
+
+/// kind's name for the cluster `name`, if it was created as `kind`. The name alone does not tell.
+pub(crate) fn kind_name<'a>(name: &'a str, data_dir: &Path) -> Option<&'a str> {
+    let name = name.strip_prefix(as_kind::PREFIX)?;
+    (fs::read_to_string(data_dir.join(KIND_MARKER)).ok()? == name).then_some(name)
 }
 
 /// A cluster's name in kubeconfigs. Root's and a user's share a file, so they never have the same.
@@ -128,7 +142,15 @@ impl Cluster {
     }
 
     pub fn context(&self) -> String {
-        context(self.home.owner, self.name.as_deref())
+        match self.kind_name() {
+            Some(_) => self.label().to_owned(),
+            None => context(self.home.owner, self.name.as_deref()),
+        }
+    }
+
+    /// Its name in kind's commands, if it was created through them.
+    pub fn kind_name(&self) -> Option<&str> {
+        kind_name(self.name.as_deref()?, &self.dir())
     }
 
     /// Its name in messages and tables.

@@ -50,7 +50,7 @@ pub struct ServerFlags {
     /// Address that the API server listens on.
     #[arg(long, default_value = "0.0.0.0", value_name = "IP")]
     pub bind_address: IpAddr,
-    /// The host's address that the API server of a rootless cluster also listens on.
+    /// The host's address in the admin kubeconfig. A rootless cluster also listens on it.
     #[arg(skip)]
     pub host_address: Option<IpAddr>,
     /// HTTPS port of the API server.

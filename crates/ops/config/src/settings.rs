@@ -192,7 +192,7 @@ impl Completed {
             completed.notes.push(note);
         }
 
-        let cluster_file = ClusterFile::of(&line, &mut files)?;
+        let cluster_file = ClusterFile::of(&line, &mut files, &caller.home)?;
         let mut selected = select::select(&line, &files.settings, cluster_file.as_ref(), caller)?;
         completed.hints.append(&mut selected.hints);
 
@@ -217,7 +217,8 @@ impl Completed {
         completed.files = files.paths;
         completed.added.extend(cluster_settings);
 
-        if line.top == "up" && completed.selection.rootless.is_some() {
+        let is_kind = completed.added.contains_key("kind-control-planes");
+        if line.top == "up" && (is_kind || completed.selection.rootless.is_some()) {
             add_rootless_defaults(&mut completed.added);
         }
 

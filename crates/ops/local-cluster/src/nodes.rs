@@ -203,7 +203,7 @@ pub async fn start_children(
     }
 
     for number in 2..=flags.nodes {
-        let name = format!("{}-{number}", names[0]);
+        let name = flags.child_node_name(&names[0], number);
         names.push(name.clone());
         // After a restore, the Node exists with this address, but its key is gone.
         let state = NodePaths::new(&network.paths.nodes.join(&name)).state;

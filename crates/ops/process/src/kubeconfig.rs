@@ -269,17 +269,28 @@ pub fn uninstall(data_dir: &Path) {
 /// Merges `admin_config`, a kubeconfig in JSON, into a file. Its context becomes current only if it
 /// is new or none is set: a restart must not override the user's choice.
 fn merge(file: &Path, admin_config: &str) -> Result<(), Fatal> {
-    edit_file(file, admin_config, merged)
+    edit_file(file, admin_config, is_json, merged)
+}
+
+/// Merges `admin_config` as kind does: the file becomes YAML, and the context becomes current.
+pub fn export(owner: &KubeconfigOwner, admin_config: &str) -> Result<(), Fatal> {
+    let select = |old: Value, admin_config: &Value| {
+        let mut tree = merged(old, admin_config)?;
+        tree["current-context"] = admin_config["current-context"].clone();
+        Some(tree)
+    };
+    owner.with_fs_ids(|| edit_file(&owner.file, admin_config, |_, _| false, select))
 }
 
 /// Removes the entries of `admin_config` from a file, if they still belong to this cluster.
-fn remove(file: &Path, admin_config: &str) -> Result<(), Fatal> {
-    if file.exists() { edit_file(file, admin_config, without) } else { Ok(()) }
+pub fn remove(file: &Path, admin_config: &str) -> Result<(), Fatal> {
+    if file.exists() { edit_file(file, admin_config, is_json, without) } else { Ok(()) }
 }
 
 fn edit_file(
     file: &Path,
     admin_config: &str,
+    is_json: fn(&Path, &str) -> bool,
     change: impl FnOnce(Value, &Value) -> Option<Value>,
 ) -> Result<(), Fatal> {
     let admin_config: Value =

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use clap::{Arg, ArgAction, Command};
-use knarr_cluster_config_core::{Context, Translation, is_cluster_file, translate};
+use knarr_cluster_config_core::{Context, Translation, as_kind, is_cluster_file, translate};
 use knarr_process::fatal::Fatal;
 use knarr_process::parse::read_file;
 use knarr_process::selection::FILE_VARIABLE;
@@ -12,6 +12,7 @@ use knarr_yaml_core::Document;
 
 use super::files::Files;
 use super::{Line, RENAMED, Setting, Settings, flag};
+use crate::named_clusters::Home;
 use crate::remembered::{Flags, ONE_OFF};
 use crate::scalar::Scalar;
 use crate::{k3s, kubelet_config};
@@ -48,14 +49,22 @@ pub(super) struct ClusterFile {
 
 impl ClusterFile {
     /// Takes the cluster file among `files`. Commands other than `up` use only its name.
-    pub(super) fn of(line: &Line<'_>, files: &mut Files) -> Result<Option<Self>, Fatal> {
+    pub(super) fn of(
+        line: &Line<'_>,
+        files: &mut Files,
+        home: &Home,
+    ) -> Result<Option<Self>, Fatal> {
         let Some(bytes) = files.cluster_file.take() else { return Ok(None) };
         let path = line.value("config").unwrap_or_default();
 
         let dir = std::env::current_dir()?.display().to_string();
         let context = Context { dir: &dir, variable: &|name| std::env::var(name).ok() };
         let text = format!("{path}\n{}", knarr_yaml_core::decode_text(&bytes).unwrap_or_default());
-        let file = Self { path, text, translation: translate(&bytes, context) };
+        let translation = match home.cluster(line.value("name").as_deref()).kind_name() {
+            Some(name) => as_kind::translate(&bytes, context, name),
+            None => translate(&bytes, context),
+        };
+        let file = Self { path, text, translation };
 
         // An error may hide the name, which would select the default cluster.
         if line.top != "up" && file.translation.name.is_none() {

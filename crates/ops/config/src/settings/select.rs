@@ -11,7 +11,7 @@ use super::cluster_file::ClusterFile;
 use super::files::Files;
 use super::{FILE, Line, Setting, Settings, flag, last};
 use crate::allocations::Allocator;
-use crate::named_clusters::{Caller, Cluster, Home, Owner, is_valid_name};
+use crate::named_clusters::{Caller, Cluster, Home, Owner, check_name, is_valid_name};
 use crate::remembered::Remembered;
 
 /// What a command needs of its cluster. Without `--name`, that is the default cluster if it exists.
@@ -85,6 +85,13 @@ fn shared_dir(caller: &Caller, name: Option<&str>) -> Option<PathBuf> {
 /// The configuration file without `--config`: root's, except for a user's own clusters.
 pub(super) fn default_file(line: &Line<'_>, caller: &Caller) -> PathBuf {
     let name = line.value("name");
+
+    // The machine's settings could join a cluster of `kind` to another, or publish it.
+    let cluster = caller.home.cluster(name.as_deref());
+    if cluster.kind_name().is_some() {
+        return cluster.dir().join("config.yaml");
+    }
+
     let is_local = need(line).is_some_and(|need| need != Need::Connects || name.is_some());
     if caller.is_root() || !is_local || shared_dir(caller, name.as_deref()).is_some() {
         return FILE.into();
@@ -119,7 +126,7 @@ fn given_name(
     let name = line.value("name").or_else(|| file?.translation.name.clone()).or(configured);
     let Some(name) = name else { return Ok(None) };
 
-    knarr_api_core::names::dns1123_label(&name)
+    check_name(&name)
         .map_err(|reason| Fatal(format!("invalid cluster name in --name {name:?}: {reason}")))?;
     Ok(Some(name))
 }

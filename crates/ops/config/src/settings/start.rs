@@ -44,6 +44,11 @@ impl Start {
         };
         forget(line.command, given.get("forget").map_or(&[], Vec::as_slice), &mut state, hints)?;
 
+        if given.contains_key("kind-syntax") && has_run(&data_dir) {
+            let hint = "the cluster exists and keeps its objects; `knarr reset` deletes it";
+            hints.push(hint.to_owned());
+        }
+
         let mut start = Self { data_dir, ..Self::default() };
         let Some(mut state) = state else { return Ok(start) };
 
