@@ -69,3 +69,9 @@ fn ci_workflow_has_valid_scripts() {
     let commands = check_scripts("github-actions.yaml", &["/jobs/test/steps"], "run");
     assert!(commands.contains(&"up".to_owned()), "{commands:?}");
 }
+
+#[test]
+fn setup_action_has_valid_scripts() {
+    let commands = check_scripts("../.github/actions/setup/action.yml", &["/runs/steps"], "run");
+    assert_eq!(commands, ["check host"]);
+}
