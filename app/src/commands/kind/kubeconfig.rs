@@ -1,7 +1,7 @@
 //! `kind get kubeconfig` and `kind export kubeconfig`.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use knarr_config::named_clusters::Cluster;
 use knarr_json_core::Value;
@@ -15,8 +15,8 @@ use super::{Kind, Program};
 
 impl KubeconfigFlag {
     /// The files that kubectl would read.
-    fn files(&self) -> Vec<PathBuf> {
-        Sources::find(&System, &self.kubeconfig).files().iter().map(PathBuf::from).collect()
+    fn sources(&self) -> Sources {
+        Sources::find(&System, &self.kubeconfig)
     }
 
     /// Removes a cluster's entries from those files, which may be copies that it has no record of.
@@ -27,7 +27,9 @@ impl KubeconfigFlag {
         }
 
         let admin_config = read(&admin_file)?.to_string();
-        for file in self.files().iter().filter(|file| file.is_file() && **file != admin_file) {
+        let sources = self.sources();
+        let files = sources.files().iter().map(Path::new);
+        for file in files.filter(|file| file.is_file() && *file != admin_file.as_path()) {
             // Other files keep their comments, and may be read-only.
             if fs::read_to_string(file)?.contains(&cluster.context()) {
                 kubeconfig::remove(file, &admin_config)?;
@@ -96,8 +98,8 @@ impl Kind {
             return KubeconfigOwner::of_this_process();
         }
 
-        let files = flag.files();
-        let file = files.iter().find(|file| file.is_file()).or(files.last())?;
-        Some(KubeconfigOwner::with(file))
+        let sources = flag.sources();
+        let file = sources.default_file(&System);
+        (!file.is_empty()).then(|| KubeconfigOwner::with(Path::new(file)))
     }
 }

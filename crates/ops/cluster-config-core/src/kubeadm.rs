@@ -130,6 +130,10 @@ impl Translation {
             let value = self.host_value(at, value, on.mounts);
             return self.set("kubelet-arg", format!("{name}={value}"));
         }
+
+        if name == "register-with-taints" {
+            self.nodes_with_taints.extend(on.numbers);
+        }
         for word in value.split(',').map(str::trim).filter(|word| !word.is_empty()) {
             on.numbers.iter().for_each(|number| self.per_node(*number, name, word));
         }
