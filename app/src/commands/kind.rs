@@ -12,6 +12,7 @@ mod kubeconfig;
 mod lifecycle;
 mod load;
 mod logs;
+mod marker;
 
 use std::fmt::Display;
 use std::os::unix::process::CommandExt as _;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use knarr_config::container_runtime::cni_config;
 use knarr_config::instance::InstanceFlags;
+use knarr_config::named_clusters::KIND_MARKER;
 use knarr_kube_proxy_core::RoutePlan;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kubelet::{DISK_CHECK_FILE, kept_volume_dirs, remove_kept_volumes};
@@ -38,9 +39,11 @@ const BACKUP_ADVICE: &str =
     "\nOnly a backup can undo it: `knarr backup --volumes` before, `knarr restore` after.";
 /// Marks a directory whose removal has begun, so that an interrupted reset can be repeated.
 const TOMBSTONE: &str = ".knarr-reset";
+/// The files by which a repeated `knarr reset` or `kind delete` recognizes the directory.
+const REMOVED_LAST: [&str; 2] = [TOMBSTONE, KIND_MARKER];
 /// Files that only a data directory has.
 const SERVER_ENTRIES: [&str; 7] = [
-    knarr_config::named_clusters::KIND_MARKER,
+    KIND_MARKER,
     "last-start.json",
     "store/LOCK",
     "admin.kubeconfig",
@@ -214,7 +217,8 @@ fn remove_state(dir: &Path) -> Result<(), Fatal> {
     let Ok(entries) = fs::read_dir(dir) else { return remove_dir(dir) };
     // Best effort: the disk may be full.
     let _ = fs::write(dir.join(TOMBSTONE), "");
-    for entry in entries.flatten().filter(|entry| entry.file_name() != TOMBSTONE) {
+    let is_last = |entry: &fs::DirEntry| REMOVED_LAST.iter().any(|name| entry.file_name() == *name);
+    for entry in entries.flatten().filter(|entry| !is_last(entry)) {
         if entry.file_type()?.is_dir() {
             knarr_mount::unmount_below(&entry.path())?;
             remove_dir(&entry.path())?;
@@ -223,10 +227,14 @@ fn remove_state(dir: &Path) -> Result<(), Fatal> {
         }
     }
 
-    knarr_pki::remove_file(&dir.join(TOMBSTONE))?;
+    for name in REMOVED_LAST {
+        knarr_pki::remove_file(&dir.join(name))?;
+    }
     match fs::remove_dir(dir).map_err(|error| error.kind()) {
         Err(std::io::ErrorKind::ResourceBusy | std::io::ErrorKind::NotADirectory) => Ok(()),
-        _ => remove_dir(dir),
+        Err(_) if !dir.join(KIND_MARKER).exists() => remove_dir(dir),
+        // It is gone, or a new cluster of `kind` has taken its place.
+        _ => Ok(()),
     }
 }
 
@@ -417,5 +425,21 @@ mod tests {
         }
         assert!(remove_pod_dirs(&node, &root).is_ok() && remove_state(&node.state).is_ok());
         assert!(disk.join("data").exists() && !node.pods.exists() && !node.state.exists());
+    }
+
+    #[test]
+    fn failed_removal_keeps_the_marker_of_kind() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let busy = dir.path().join("busy");
+        let marker = dir.path().join(KIND_MARKER);
+        fs::write(&busy, "").expect("written");
+        fs::write(&marker, "a").expect("written");
+
+        rustix::mount::mount_bind(&busy, &busy).expect("this test needs root");
+        let result = remove_state(dir.path());
+        knarr_mount::unmount_below(&busy).expect("unmounted");
+
+        assert!(result.is_err() && marker.exists());
+        assert!(remove_state(dir.path()).is_ok() && !dir.path().exists());
     }
 }

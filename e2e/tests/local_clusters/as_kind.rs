@@ -65,6 +65,31 @@ fn cluster_is_fresh_private_and_disposable() {
     });
 }
 
+#[test]
+fn clusters_are_created_and_deleted_in_parallel() {
+    alone(|machine| {
+        with_private_state(machine, || {
+            std::os::unix::fs::symlink(machine.binary(), machine.path("kind")).unwrap();
+            let dir = machine.path("").display().to_string();
+            let both = |first: &str, second: &str| {
+                let kind = "./kind --kubeconfig shared";
+                sh(&format!("cd {dir}; {kind} {first} & {kind} {second}; wait $!")).success();
+            };
+
+            both("create cluster -n a", "create cluster -n b");
+            let [first, second] = ["a", "b"].map(|name| {
+                let address = "-o jsonpath={.items[0].status.addresses[0].address}";
+                let cluster = format!("--kubeconfig @shared --context kind-{name}");
+                kubectl(machine, &format!("get nodes {cluster} {address}"))
+            });
+            assert_ne!(first, second);
+
+            machine.record_cgroups();
+            both("delete cluster -n a", "delete clusters --all");
+        });
+    });
+}
+
 fn other_clusters_are_left_alone(machine: &Machine) {
     let stores = "/var/lib/knarr/store /var/lib/knarr-kind-a/store";
     sh(&format!("mkdir -p {stores}")).success();

@@ -1,21 +1,20 @@
 //! `kind create cluster`, `kind delete cluster` and `kind delete clusters`.
 
-use std::fs::{self, DirBuilder};
+use std::fs::File;
 use std::io::{self, Read as _};
-use std::os::unix::fs::DirBuilderExt as _;
 use std::process::Stdio;
 use std::time::Duration;
 
 use knarr_cluster_config_core::as_kind::{self, DEFAULT_FILE, DEFAULT_NAME, PREFIX};
 use knarr_cluster_config_core::{Context, MAX_BYTES};
-use knarr_config::named_clusters::{Cluster, KIND_MARKER};
+use knarr_config::named_clusters::Cluster;
 use knarr_process::fatal::Fatal;
 use knarr_process::parse::read_file;
 use knarr_process::selection::FILE_VARIABLE;
 
 use super::clusters::{nodes, root_dir};
 use super::flags::{CreateFlags, DeleteFlags, Endpoint, KubeconfigFlag, NameFlag};
-use super::{Kind, Program, run_to_end};
+use super::{Kind, Program, marker, run_to_end};
 
 /// In kind, an expired `--wait` is no error, so a short one must not fail the start.
 const MIN_WAIT: Duration = Duration::from_secs(300);
@@ -41,14 +40,11 @@ fn read_config(path: &str) -> Result<(String, Option<String>), Fatal> {
     Ok((text.into_owned(), translation.name.filter(|name| !name.is_empty())))
 }
 
-/// Creates and marks the data directory. Of two commands for one name, only one succeeds.
-fn claim(cluster: &Cluster, name: &str) -> Result<(), Fatal> {
+/// Creates and locks the data directory. Of two commands for one name, only one succeeds.
+fn claim(cluster: &Cluster, name: &str) -> Result<File, Fatal> {
     let dir = cluster.dir();
-    let created = fs::create_dir_all(&cluster.home.base)
-        .and_then(|()| DirBuilder::new().mode(0o700).create(&dir));
-
-    let message = match created {
-        Ok(()) => return Ok(knarr_pki::write_public(&dir.join(KIND_MARKER), name.as_bytes())?),
+    let message = match marker::create(&dir, name) {
+        Ok(lock) => return Ok(lock),
         Err(_) if cluster.kind_name().is_some() => {
             format!("node(s) already exist for a cluster with the name {name:?}")
         }
@@ -73,7 +69,7 @@ impl Kind {
         as_kind::check_name(name).map_err(Fatal)?;
 
         let cluster = self.caller.home.cluster(Some(&format!("{PREFIX}{name}")));
-        claim(&cluster, name)?;
+        let _lock = claim(&cluster, name)?;
         self.log(format!("Creating cluster {name:?} ..."));
         self.warn_of_image(&flags.image);
 
@@ -146,6 +142,9 @@ impl Kind {
             knarr_process::process::clear_own_variables(&mut delete);
             return run_to_end(delete.args(["delete", "cluster", "--name", name]));
         }
+
+        let announce = || self.log("Waiting for another kind command ...");
+        let Some(_lock) = marker::lock(&cluster.dir(), announce)? else { return Ok(()) };
 
         let node_names: Vec<String> = nodes(&cluster).into_iter().map(|(name, _)| name).collect();
         let removed = file.remove(&cluster);

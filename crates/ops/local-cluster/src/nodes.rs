@@ -21,7 +21,7 @@ use knarr_node_identity::Identity;
 use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
 use knarr_process::process::ShutdownSignal;
-use knarr_process::{pid_file, process, sd_notify, state_file};
+use knarr_process::{pid_file, process, sd_notify, selection, state_file};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -68,6 +68,7 @@ impl NodeNetwork {
             return Err(Fatal(message.to_owned()));
         }
 
+        let _lock = lock_ranges(flags)?;
         let mut node_network = Self::of(flags);
         let network = Network::open()?;
         node_network.ranges =
@@ -291,6 +292,18 @@ async fn choose_ranges(
     let text: Vec<String> = chosen.iter().map(ToString::to_string).collect();
     state_file::update_public(&ranges_file(paths), text.join("\n").as_bytes())?;
     Ok(chosen)
+}
+
+/// Keeps root's named clusters from choosing the same range: it counts as used only once a bridge
+/// has it. The allocator of their ports locks the same directory.
+fn lock_ranges(flags: &UpFlags) -> std::io::Result<Option<fs::File>> {
+    let clusters_dir = flags.server.data_dir.join("..");
+    if flags.server.name.is_none() || selection::is_rootless() || !clusters_dir.try_exists()? {
+        return Ok(None);
+    }
+
+    let lock = fs::File::open(clusters_dir)?;
+    lock.lock().map(|()| Some(lock))
 }
 
 /// Persists the ranges across restarts.

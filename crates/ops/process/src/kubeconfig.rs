@@ -4,6 +4,7 @@
 //! lists the files, so that certificate rotation and `knarr reset` find them again.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use knarr_json_core::{Value, json};
@@ -15,6 +16,8 @@ use crate::selection;
 
 /// The kubeconfig lists whose entries are keyed by name.
 const NAMED: [&str; 3] = ["clusters", "contexts", "users"];
+const LOCK_RETRIES: u32 = 40;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
 pub fn passwd() -> String {
     fs::read_to_string("/etc/passwd").unwrap_or_default()
@@ -301,7 +304,7 @@ fn edit_file(
     let failed = |error: io::Error| Fatal(format!("--kubeconfig {}: {error}", file.display()));
     fs::create_dir_all(file.parent().unwrap_or(Path::new("/"))).map_err(failed)?;
 
-    let _lock = Lock::take(&file).map_err(|error| {
+    let _lock = wait_for_lock(&file).map_err(|error| {
         let lock = Lock::path(&file);
         let file = file.display();
         let lock = lock.display();
@@ -331,6 +334,19 @@ fn edit_file(
         false => knarr_yaml_core::to_string(&merged),
     };
     replace(&file, text.as_bytes(), Mode::Private).map_err(failed)
+}
+
+/// Retries as kind does, for clusters that are created in parallel. A lock file can only be polled.
+fn wait_for_lock(file: &Path) -> io::Result<Lock> {
+    for _ in 0..LOCK_RETRIES {
+        match Lock::take(file) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                std::thread::sleep(LOCK_RETRY_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+    Lock::take(file)
 }
 
 /// A kubeconfig keeps its format. A new one is JSON, which YAML parsers read too, unless its name

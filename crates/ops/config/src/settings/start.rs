@@ -13,6 +13,7 @@ use super::select::Selected;
 use super::{Line, NO_VALUE, RENAMED, Setting, Settings, flag, format_flag, with_current_names};
 use crate::allocations::{Allocator, GATEWAY_PORTS, create_data_dir};
 use crate::local::UpFlags;
+use crate::named_clusters::KIND_MARKER;
 use crate::remembered::{self, Flags, ONE_OFF, Remembered, is_secret};
 
 /// The plan for one start.
@@ -43,6 +44,9 @@ impl Start {
             state => state,
         };
         forget(line.command, given.get("forget").map_or(&[], Vec::as_slice), &mut state, hints)?;
+        if file.is_none() {
+            require_kind_settings(&data_dir, state.as_ref())?;
+        }
 
         if given.contains_key("kind-syntax") && has_run(&data_dir) {
             let hint = "the cluster exists and keeps its objects; `knarr reset` deletes it";
@@ -181,6 +185,19 @@ fn first_state(
     };
     Ok(remembers
         .then(|| Remembered { is_disposable: has_kind_syntax && is_new, ..Default::default() }))
+}
+
+/// Flags are remembered once a cluster is ready. Without them, a cluster of `kind` would listen on
+/// all addresses, and its Pods would write to the host's paths.
+fn require_kind_settings(data_dir: &Path, state: Option<&Remembered>) -> Result<(), Fatal> {
+    let has_settings = state.is_some_and(|it| it.from_file.contains_key("kind-control-planes"));
+    if has_settings || !data_dir.join(KIND_MARKER).exists() {
+        return Ok(());
+    }
+
+    let message = "this cluster of kind lacks its settings, as after a failed creation: give its \
+                   file with --config, or delete it and create it again";
+    Err(Fatal(message.to_owned()))
 }
 
 /// A server with an external etcd has no store, but has a CA.
@@ -360,5 +377,24 @@ mod tests {
         for setting in ["syncFrequency", "kubeAPIQPS", "--leader-elect"] {
             assert!(hints.contains(&format!("{setting} has no effect")), "{hints}");
         }
+    }
+
+    #[test]
+    fn cluster_of_kind_does_not_start_without_its_settings() {
+        let base = tempfile::tempdir().unwrap();
+        let dir = base.path().join("root/knarr-kind-a");
+        let file = base.path().join("kind.yaml");
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join(KIND_MARKER), "a").unwrap();
+        fs::write(&file, knarr_cluster_config_core::as_kind::DEFAULT_FILE).unwrap();
+
+        let caller = caller(base.path(), Owner::Root);
+        let up = |flags: &str| complete(&format!("up --name kind-a {flags}"), &caller);
+        assert!(up("-d").is_err_and(|error| error.contains("lacks its settings")));
+
+        let created = up(&format!("--config={}", file.display())).unwrap();
+        created.start.unwrap().remembered.unwrap().write(&dir).unwrap();
+        assert!(up("-d").unwrap().args.iter().any(|arg| arg == "--private-host-paths"));
+        assert!(up("--forget all").is_err());
     }
 }
