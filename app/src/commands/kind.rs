@@ -143,15 +143,18 @@ impl Kind {
         self.is_quiet = adapted.is_quiet;
 
         if let Ok(Cli { verb: Some(Verb::Delete(Delete::Cluster { name, .. })), .. }) = parse(args)
-            && self.is_absent(&name.name)
+            && let Some(name) = name.name
+            && self.is_absent(&name)
         {
-            self.log(format!("knarr: there is no cluster {} to delete", name.name));
+            self.log(format!("knarr: there is no cluster {name} to delete"));
             return Some(ExitCode::SUCCESS);
         }
         if adapted.args == args {
             return None;
         }
 
+        // A deletion may ask for confirmation on standard error.
+        self.is_quiet &= args[0] != "delete";
         self.warn_of_image(&adapted.image);
         let error = match self.knarr() {
             Ok(mut command) => command.args(&adapted.args).exec(),

@@ -42,6 +42,7 @@ fn cluster_is_fresh_private_and_disposable() {
             assert_eq!(created.success(), "");
             assert!(kind(machine, "create cluster").failure().contains("already exist"));
 
+            kind(machine, "delete cluster --name=").success();
             assert_eq!(kind(machine, "get clusters").success(), "v1.36\n");
             assert_eq!(kind(machine, "get nodes").success(), "v1.36-control-plane\nv1.36-worker\n");
             assert_eq!(kubectl(machine, "config current-context"), "kind-v1.36\n");
@@ -101,6 +102,7 @@ fn other_clusters_are_left_alone(machine: &Machine) {
     assert!(kind(machine, "create cluster -n a").failure().contains("did not create"));
 
     assert_eq!(machine.knarr("get clusters").success(), "kind\nkind-a\n");
+    assert!(machine.knarr("delete clusters kind").failure().contains("the default cluster"));
     machine.knarr("delete cluster -n absent --kubeconfig @none").success();
     sh(&format!("rmdir {stores} /var/lib/knarr /var/lib/knarr-kind-a")).success();
 }

@@ -31,7 +31,8 @@ impl Kind {
     /// The name in the flag or the variable. `knarr create cluster` does not read the variable.
     pub(super) fn given_name(&self, flag: &NameFlag) -> Option<String> {
         let variable = env::var("KIND_CLUSTER_NAME").ok().filter(|_| self.program == Program::Kind);
-        [flag.name.clone()].into_iter().chain(variable).find(|name| !name.is_empty())
+        // In kind, an empty flag overrides the variable too.
+        flag.name.clone().or(variable).filter(|name| !name.is_empty())
     }
 
     pub(super) fn name(&self, flag: &NameFlag) -> String {

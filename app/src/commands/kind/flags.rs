@@ -118,8 +118,8 @@ pub(super) enum Load {
 #[derive(Args)]
 pub(super) struct NameFlag {
     /// Name of the cluster [default: $KIND_CLUSTER_NAME, or kind].
-    #[arg(long, short, default_value = "", hide_default_value = true)]
-    pub(super) name: String,
+    #[arg(long, short)]
+    pub(super) name: Option<String>,
 }
 
 #[derive(Args)]

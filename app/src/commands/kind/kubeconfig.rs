@@ -26,13 +26,17 @@ impl KubeconfigFlag {
             return Ok(());
         }
 
-        let admin_config = read(&admin_file)?.to_string();
+        let admin_config = read(&admin_file)?;
+        let authority =
+            admin_config["clusters"][0]["cluster"]["certificate-authority-data"].as_str();
+        let authority = authority.ok_or_else(|| Fatal("the kubeconfig has no CA".to_owned()))?;
+
         let sources = self.sources();
         let files = sources.files().iter().map(Path::new);
         for file in files.filter(|file| file.is_file() && *file != admin_file.as_path()) {
             // Other files keep their comments, and may be read-only.
-            if fs::read_to_string(file)?.contains(&cluster.context()) {
-                kubeconfig::remove(file, &admin_config)?;
+            if fs::read_to_string(file)?.contains(authority) {
+                kubeconfig::remove(file, &admin_config.to_string())?;
             }
         }
         Ok(())
@@ -80,9 +84,15 @@ impl Kind {
         let missing = || Fatal("found no kubeconfig to write: set --kubeconfig".to_owned());
         let owner = self.kubeconfig_owner(flag).ok_or_else(missing)?;
 
-        if owner != KubeconfigOwner::with(&paths::kubeconfig(&cluster.dir())) {
-            kubeconfig::export(&owner, &config.to_string())?;
+        let is_admin_file = owner == KubeconfigOwner::with(&paths::kubeconfig(&cluster.dir()));
+        if !is_admin_file && kubeconfig::export(&owner, &config.to_string())? {
+            self.log(format!(
+                "knarr: warning: replaced the context {} of another cluster; the program that \
+                 created that cluster can export it again",
+                cluster.context()
+            ));
         }
+
         // This records the file for certificate rotation, which writes the external address.
         if endpoint == Endpoint::External {
             kubeconfig::install(&owner, &cluster.dir())?;

@@ -131,18 +131,25 @@ impl Kind {
         Ok(())
     }
 
-    fn delete(&self, name: &str, file: &KubeconfigFlag) -> Result<(), Fatal> {
-        let Some(cluster) = self.find(name) else { return Ok(()) };
-        if cluster.name.is_none() {
+    /// Runs `knarr delete cluster`, which asks about a cluster that `create cluster` did not make,
+    /// and refuses that of another user.
+    fn delete_as_knarr(&self, name: &str) -> Result<(), Fatal> {
+        if self.find(name).is_some_and(|cluster| cluster.name.is_none()) {
             return Err(Fatal("it is the default cluster: run `knarr delete cluster`".to_owned()));
         }
+
+        let mut delete = self.knarr()?;
+        knarr_process::process::clear_own_variables(&mut delete);
+        delete.args(["delete", "cluster"]).arg(format!("--name={name}"));
+        run_to_end(delete.stderr(Stdio::inherit()))
+    }
+
+    fn delete(&self, name: &str, file: &KubeconfigFlag) -> Result<(), Fatal> {
         if self.program == Program::Knarr {
-            // That command asks about a cluster that `create cluster` did not make.
-            let mut delete = self.knarr()?;
-            knarr_process::process::clear_own_variables(&mut delete);
-            return run_to_end(delete.args(["delete", "cluster", "--name", name]));
+            return self.delete_as_knarr(name);
         }
 
+        let Some(cluster) = self.find(name) else { return Ok(()) };
         let announce = || self.log("Waiting for another kind command ...");
         let Some(_lock) = marker::lock(&cluster.dir(), announce)? else { return Ok(()) };
 

@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder, DirEntry};
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use knarr_config::named_clusters::Cluster;
@@ -73,6 +73,12 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    // A copy onto itself would truncate the log, as with the output directory /var/log.
+    let id = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+    if id(to).is_some() && id(to) == id(from) {
+        return Ok(());
+    }
+
     unless_gone(fs::copy(from, to).map(drop))
 }
 
@@ -85,5 +91,19 @@ fn unless_gone<T: Default>(result: io::Result<T>) -> io::Result<T> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
         result => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_survives_an_export_to_its_own_directory() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&log, "line").unwrap();
+
+        copy(log.path(), log.path()).unwrap();
+        assert_eq!(fs::read_to_string(&log).unwrap(), "line");
     }
 }

@@ -276,13 +276,21 @@ fn merge(file: &Path, admin_config: &str) -> Result<(), Fatal> {
 }
 
 /// Merges `admin_config` as kind does: the file becomes YAML, and the context becomes current.
-pub fn export(owner: &KubeconfigOwner, admin_config: &str) -> Result<(), Fatal> {
+/// Returns whether that replaced the entries of another cluster with the same name.
+pub fn export(owner: &KubeconfigOwner, admin_config: &str) -> Result<bool, Fatal> {
+    let mut has_replaced = false;
     let select = |old: Value, admin_config: &Value| {
+        let old_authority = authority(&old, admin_config);
+        has_replaced =
+            old_authority.is_some() && old_authority != authority(admin_config, admin_config);
+
         let mut tree = merged(old, admin_config)?;
         tree["current-context"] = admin_config["current-context"].clone();
         Some(tree)
     };
-    owner.with_fs_ids(|| edit_file(&owner.file, admin_config, |_, _| false, select))
+
+    owner.with_fs_ids(|| edit_file(&owner.file, admin_config, |_, _| false, select))?;
+    Ok(has_replaced)
 }
 
 /// Removes the entries of `admin_config` from a file, if they still belong to this cluster.
@@ -390,16 +398,17 @@ fn merged(mut old: Value, admin_config: &Value) -> Option<Value> {
     Some(old)
 }
 
+/// The CA in `tree` of the cluster that has the same name as that of `admin_config`.
+fn authority(tree: &Value, admin_config: &Value) -> Option<Value> {
+    let mut clusters = tree["clusters"].as_array().into_iter().flatten();
+    let cluster = clusters.find(|cluster| cluster["name"] == admin_config["clusters"][0]["name"]);
+    cluster.map(|cluster| cluster["cluster"]["certificate-authority-data"].clone())
+}
+
 /// Removes the entries of `admin_config` only if the CA matches: a later cluster may have taken the
 /// name.
 fn without(mut old: Value, admin_config: &Value) -> Option<Value> {
-    let authority = |tree: &Value| {
-        let mut clusters = tree["clusters"].as_array().into_iter().flatten();
-        let cluster =
-            clusters.find(|cluster| cluster["name"] == admin_config["clusters"][0]["name"]);
-        cluster.map(|cluster| cluster["cluster"]["certificate-authority-data"].clone())
-    };
-    if authority(&old) != authority(admin_config) {
+    if authority(&old, admin_config) != authority(admin_config, admin_config) {
         return Some(old);
     }
 
@@ -574,5 +583,17 @@ mod tests {
         let server = |context| load(Some(file.path()), context).ok().map(|config| config.server);
         let expected = [Some("https://a".to_owned()), Some("https://b".to_owned()), None];
         assert_eq!(["", "b", "c"].map(server), expected);
+    }
+
+    #[test]
+    fn export_reports_the_entries_of_another_cluster() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join("config");
+        let other = "clusters: [{name: knarr, cluster: {certificate-authority-data: b3RoZXIK}}]";
+        fs::write(&file, other).expect("written");
+
+        let owner = KubeconfigOwner::with(&file);
+        assert!(export(&owner, &knarr_kubeconfig_for("one")).expect("exported"));
+        assert!(!export(&owner, &knarr_kubeconfig_for("one")).expect("exported"));
     }
 }
