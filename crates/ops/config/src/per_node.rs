@@ -71,7 +71,7 @@ impl UpFlags {
             _ => None,
         });
 
-        let mut warnings = Vec::new();
+        let mut warnings = Vec::from_iter(crate::host_paths::switch_warning(&self.node));
         for (flag, mount) in self.node.mount.iter().map(|it| ("mount", it)).chain(per_node_mounts) {
             if Path::new(mount.host()).try_exists().unwrap_or(true) {
                 continue;

@@ -31,7 +31,7 @@ const PRIVATE: [&str; 3] = ["/run", "/var/lib", "/var/log"];
 const SHARED: [&str; 4] =
     ["/run/current-system", "/run/media", "/run/user", "/var/lib/ca-certificates"];
 /// The other paths that are not the host's.
-const OWN: [&str; 12] = [
+const OWN: [&str; 15] = [
     "/etc",
     "/etc/cni",
     "/etc/knarr",
@@ -43,6 +43,9 @@ const OWN: [&str; 12] = [
     "/var/lib/cni",
     "/var/lib/knarr",
     "/var/lib/kubelet",
+    "/var/log/containers",
+    "/var/log/knarr.log",
+    "/var/log/pods",
     "/var/run",
 ];
 
@@ -129,8 +132,14 @@ impl<'a> Root<'a> {
         }
     }
 
-    /// Makes a file or socket of the host visible.
+    /// Makes a file or socket of the host visible, unless the node has its own. An empty file is
+    /// the mount point of an earlier start.
     fn share_file(&self, path: &Path) -> io::Result<()> {
+        let found = self.path(path).symlink_metadata();
+        if is_own(path) || found.is_ok_and(|it| !it.is_file() || it.len() > 0) {
+            return Ok(());
+        }
+
         File::options().create(true).append(true).open(self.path(path))?;
         Ok(mount_bind_recursive(path, self.path(path))?)
     }
@@ -198,4 +207,23 @@ fn is_own(path: &Path) -> bool {
 
 fn entries(dir: &str) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_file_does_not_hide_a_file_of_the_node() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = Root(dir.path());
+        let host_file = dir.path().join("data");
+        let node_file = root.path(&host_file);
+        fs::create_dir_all(node_file.parent().unwrap()).unwrap();
+        fs::write(&host_file, "host").unwrap();
+        fs::write(&node_file, "node").unwrap();
+
+        root.share_file(&host_file).unwrap();
+        assert_eq!(fs::read_to_string(node_file).unwrap(), "node");
+    }
 }

@@ -17,7 +17,7 @@ use crate::storage::volumes::Content;
 /// The directories that are below the root directory of every node.
 const OWN: [&str; 3] = ["/var/lib/kubelet", "/var/log/containers", "/var/log/pods"];
 /// Those that are there too with private host paths.
-const OWN_IF_PRIVATE: [&str; 2] = ["/etc/cni", "/var/log"];
+const OWN_IF_PRIVATE: [&str; 4] = ["/etc/cdi", "/etc/cni", "/var/log", "/var/run/cdi"];
 /// The host's paths that remain visible: the kernel's, and those of CNI plugins, which run there.
 const SHARED: [&str; 6] = ["/dev", "/proc", "/sys", "/opt/cni", "/var/lib/calico", "/var/lib/cni"];
 /// The same below `/run` and `/var/run`.
@@ -85,27 +85,42 @@ fn below<'a>(path: &'a str, dir: &str) -> Option<&'a str> {
     path.strip_prefix(dir).filter(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// The mounts that a node with this `--root-dir` has before those of `--mount`. With a
+/// All mounts of a node with this `--root-dir` and the `given` ones of `--mount`. With a
 /// `private_dir`, that directory stands for all other paths.
-pub fn built_in(root: &str, private_dir: Option<&str>) -> Vec<NodeMount> {
+pub fn with_built_in(root: &str, private_dir: Option<&str>, given: &[NodeMount]) -> Vec<NodeMount> {
     let in_root = |path: &str| NodeMount::new(&format!("{root}{path}"), path);
     let mut mounts = Vec::from(OWN.map(in_root));
     let Some(dir) = private_dir else {
         mounts.retain(|mount| mount.host != mount.node);
+        mounts.extend_from_slice(given);
         return mounts;
     };
 
-    mounts.extend(OWN_IF_PRIVATE.map(in_root));
-    mounts.push(NodeMount::new(dir, "/"));
-    mounts.push(NodeMount::new(&format!("{dir}/run"), "/var/run"));
-
     let shared = |path: &str| NodeMount::new(path, path);
-    mounts.extend(SHARED.map(shared));
-    mounts.extend(SHARED_READ_ONLY.map(|path| NodeMount { is_read_only: true, ..shared(path) }));
-    for run in ["/run", "/var/run"] {
-        mounts.extend(SHARED_IN_RUN.map(|name| shared(&format!("{run}/{name}"))));
-    }
-    mounts
+    let mut defaults = Vec::from(OWN_IF_PRIVATE.map(in_root));
+    defaults.push(NodeMount::new(dir, "/"));
+    defaults.push(NodeMount::new(&format!("{dir}/run"), "/run"));
+    defaults.extend(SHARED.map(shared));
+    defaults.extend(SHARED_READ_ONLY.map(|path| NodeMount { is_read_only: true, ..shared(path) }));
+    defaults.extend(SHARED_IN_RUN.map(|name| shared(&format!("/run/{name}"))));
+
+    // A default must not hide a part of the user's mount.
+    let given = with_run_aliases(given);
+    let mut defaults = with_run_aliases(&defaults);
+    defaults.retain(|mount| resolve(&mount.node, &given).is_none());
+    [mounts, defaults, given].concat()
+}
+
+/// Adds each mount in `/run` or `/var/run` under the other name, because one links to the other.
+fn with_run_aliases(mounts: &[NodeMount]) -> Vec<NodeMount> {
+    let alias = |mount: &NodeMount| {
+        let node = match below(&mount.node, "/run") {
+            Some(rest) => format!("/var/run{rest}"),
+            None => format!("/run{}", below(&mount.node, "/var/run")?),
+        };
+        Some(NodeMount { node, ..mount.clone() })
+    };
+    mounts.iter().filter_map(alias).chain(mounts.iter().cloned()).collect()
 }
 
 /// The host's path for a node's path, and the innermost mount. Of equal mounts, the last wins.
@@ -122,10 +137,10 @@ pub fn resolve<'a>(path: &str, mounts: &'a [NodeMount]) -> Option<(String, &'a N
 /// targets of log links and the paths in CSI calls are the host's, so it needs them there too.
 pub fn host_aliases(of_container: &[Mount], of_node: &[NodeMount]) -> Vec<Mount> {
     let needs_alias = |mount: &&Mount| {
-        let path = &mount.container_path;
+        let path = mount.container_path.trim_end_matches('/');
         let is_kubelets = path == "/var/log" || OWN.iter().any(|dir| below(path, dir).is_some());
         let is_translated = resolve(path, of_node).is_some_and(|(it, _)| it == mount.host_path);
-        let is_in_root = mount.host_path.ends_with(path.as_str()) && mount.sub_path.is_empty();
+        let is_in_root = mount.host_path.ends_with(path) && mount.sub_path.is_empty();
         let is_covered =
             of_container.iter().any(|it| below(&mount.host_path, &it.container_path).is_some());
         is_kubelets && is_translated && is_in_root && !is_covered
@@ -185,9 +200,14 @@ mod tests {
 
     #[test]
     fn node_has_its_own_kubelet_directories_and_optionally_all_others() {
-        assert!(built_in("/", None).is_empty());
+        assert!(with_built_in("/", None, &[]).is_empty());
 
+        let given = ["/src:/src", "/hosts:/etc/hosts", "/ssl:/etc/ssl", "/d.sock:/var/run/d.sock"];
+        let given = given.map(|text| text.parse::<NodeMount>().unwrap());
         for (path, shared, private) in [
+            ("/etc/ssl/certs", "/ssl/certs", "/ssl/certs"),
+            ("/run/d.sock", "/run/d.sock", "/d.sock"),
+            ("/var/run/cdi", "/var/run/cdi", "/n/var/run/cdi"),
             ("/var/log/pods", "/n/var/log/pods", "/n/var/log/pods"),
             ("/var/lib/kubelet/pods", "/n/var/lib/kubelet/pods", "/n/var/lib/kubelet/pods"),
             ("/var/log", "/var/log", "/n/var/log"),
@@ -199,10 +219,7 @@ mod tests {
             ("/etc/hosts", "/hosts", "/hosts"),
         ] {
             for (private_dir, expected) in [(None, shared), (Some("/p"), private)] {
-                let mut mounts = built_in("/n", private_dir);
-                mounts.push(NodeMount::new("/src", "/src"));
-                mounts.push(NodeMount::new("/hosts", "/etc/hosts"));
-
+                let mounts = with_built_in("/n", private_dir, &given);
                 let resolved = resolve(path, &mounts).map(|(path, _)| path);
                 assert_eq!(resolved.as_deref().unwrap_or(path), expected);
             }
@@ -217,10 +234,11 @@ mod tests {
             readonly: true,
             ..Mount::default()
         };
-        let aliases = |mounts: &[Mount]| host_aliases(mounts, &built_in("/n", None));
+        let aliases = |mounts: &[Mount]| host_aliases(mounts, &with_built_in("/n", None, &[]));
         let logs = "/n/var/log/pods";
 
         assert_eq!(aliases(&[mount(logs, "/var/log/pods")]), [mount(logs, logs)]);
+        assert_eq!(aliases(&[mount(logs, "/var/log/pods/")]), [mount(logs, logs)]);
         assert!(aliases(&[mount(logs, "/logs"), mount("/a", "/var/log/pods")]).is_empty());
         assert!(aliases(&[mount(logs, "/var/log/pods"), mount("/n", "/n")]).is_empty());
     }
