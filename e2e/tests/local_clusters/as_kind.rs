@@ -48,7 +48,10 @@ fn cluster_is_fresh_private_and_disposable() {
             assert_eq!(kubectl(machine, "config current-context"), "kind-v1.36\n");
             assert!(kind(machine, "get kubeconfig").success().contains("https://127.0.0.1:"));
             assert!(kind(machine, "get kubeconfig --internal").success().contains("//10.44."));
-            kubectl(machine, "get storageclass standard");
+
+            let classes = kubectl(machine, "get storageclasses");
+            assert!(classes.contains("standard (default)"), "{classes}");
+            assert!(!classes.contains("local-path (default)"), "{classes}");
 
             run_a_pod_on_each_node(machine);
             only_mapped_ports_are_published(machine);

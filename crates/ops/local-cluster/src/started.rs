@@ -34,7 +34,13 @@ pub fn when_serving(flags: &UpFlags) {
 /// Call this once the nodes are ready, before reporting it.
 pub async fn when_ready(flags: &UpFlags, plane: &ControlPlane) {
     let data_dir = &flags.server.data_dir;
-    storage_classes::create(&bootstrap_client(plane.server.clone()), &flags.storage_classes).await;
+    let client = bootstrap_client(plane.server.clone());
+    storage_classes::create(&client, &flags.storage_classes).await;
+    // Only at creation, so that a restart keeps the user's choice.
+    if flags.kind_syntax && flags.kind_control_planes.is_some() {
+        storage_classes::make_default(&client, "standard").await;
+    }
+
     if let Some(owner) = owner(flags).filter(|owner| owner.would_switch(data_dir)) {
         log(kubeconfig::install(&owner, data_dir));
     }
