@@ -249,20 +249,10 @@ impl Registration {
 
     /// A plugin's endpoint, by default its registration socket.
     fn endpoint(&self, plugin: &PluginInfo) -> PathBuf {
-        if plugin.endpoint.is_empty() {
-            return self.socket.clone();
+        match &*plugin.endpoint {
+            "" => self.socket.clone(),
+            endpoint => on_host(Path::new(endpoint), &self.socket),
         }
-
-        // To Pods, the kubelet's directory is /var/lib/kubelet, whatever the node's root.
-        let endpoint = Path::new(&plugin.endpoint);
-        let kubelet_dir = self.socket.ancestors().find(|dir| dir.ends_with("var/lib/kubelet"));
-        let parts = kubelet_dir.zip(endpoint.strip_prefix("/var/lib/kubelet").ok());
-        let translated = parts.map(|(dir, rest)| dir.join(rest));
-
-        // A driver on the host, or one that an earlier release started, has the host's path.
-        translated
-            .filter(|it| it.parent().is_some_and(Path::exists))
-            .unwrap_or_else(|| endpoint.to_owned())
     }
 
     fn set_registered(&self, registered: Option<(PluginType, String)>) {
@@ -344,6 +334,18 @@ async fn notify(
     plugin.notify_registration_status(request).await.map(drop).map_err(PluginError::from)
 }
 
+/// To Pods, the kubelet's directory is /var/lib/kubelet, whatever the node's root.
+fn on_host(endpoint: &Path, registration_socket: &Path) -> PathBuf {
+    let kubelet_dir = registration_socket.ancestors().find(|dir| dir.ends_with("var/lib/kubelet"));
+    let parts = kubelet_dir.zip(endpoint.strip_prefix("/var/lib/kubelet").ok());
+    let translated = parts.map(|(dir, rest)| dir.join(rest));
+
+    // A driver on the host, or one that an earlier release started, has the host's path.
+    translated
+        .filter(|it| it.parent().is_some_and(Path::exists))
+        .unwrap_or_else(|| endpoint.to_owned())
+}
+
 /// Checks that a plugin's type and version are supported.
 fn validate(plugin: &PluginInfo) -> Result<PluginType, String> {
     let PluginInfo { r#type: kind, name, supported_versions: versions, .. } = plugin;
@@ -363,5 +365,22 @@ fn validate(plugin: &PluginInfo) -> Result<PluginType, String> {
         )),
         "DRAPlugin" => Ok(PluginType::Dra),
         _ => Err(format!("no handler registered for plugin type: {kind}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoint_is_below_the_root_of_the_node_if_the_driver_is() {
+        let root = tempfile::tempdir().unwrap();
+        let kubelet = root.path().join("var/lib/kubelet");
+        let socket = kubelet.join("plugins_registry/a.sock");
+        let endpoint = Path::new("/var/lib/kubelet/plugins/a/csi.sock");
+        assert_eq!(on_host(endpoint, &socket), endpoint);
+
+        std::fs::create_dir_all(kubelet.join("plugins/a")).unwrap();
+        assert_eq!(on_host(endpoint, &socket), kubelet.join("plugins/a/csi.sock"));
     }
 }
