@@ -59,6 +59,9 @@ pub struct NodeFlags {
     /// The gateway's ports, for the first node of a rootless cluster.
     #[arg(skip)]
     pub gateway_ports: Vec<u16>,
+    /// Whether the host's own addresses serve only the ports of `--publish`, as in kind.
+    #[arg(skip)]
+    pub is_private: bool,
     /// Name of the node [default: the previously used name, or the host name].
     #[arg(long, value_name = "NAME")]
     pub node_name: Option<String>,
@@ -84,6 +87,11 @@ pub struct NodeFlags {
     /// May be repeated.
     #[arg(long, value_name = "PATHS")]
     pub mount: Vec<knarr_kubelet::NodeMount>,
+    /// Give each node its own, empty file system for hostPath volumes, as in kind.
+    ///
+    /// It is deleted with the cluster. Volumes see the host's files through --mount.
+    #[arg(long)]
+    pub private_host_paths: bool,
     /// IP addresses of the node [default: the host's default IP in each family].
     ///
     /// One per IP family; for dual-stack, list the primary address first.

@@ -4,6 +4,7 @@
 //! lists the files, so that certificate rotation and `knarr reset` find them again.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use knarr_json_core::{Value, json};
@@ -15,6 +16,8 @@ use crate::selection;
 
 /// The kubeconfig lists whose entries are keyed by name.
 const NAMED: [&str; 3] = ["clusters", "contexts", "users"];
+const LOCK_RETRIES: u32 = 40;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
 pub fn passwd() -> String {
     fs::read_to_string("/etc/passwd").unwrap_or_default()
@@ -269,17 +272,36 @@ pub fn uninstall(data_dir: &Path) {
 /// Merges `admin_config`, a kubeconfig in JSON, into a file. Its context becomes current only if it
 /// is new or none is set: a restart must not override the user's choice.
 fn merge(file: &Path, admin_config: &str) -> Result<(), Fatal> {
-    edit_file(file, admin_config, merged)
+    edit_file(file, admin_config, is_json, merged)
+}
+
+/// Merges `admin_config` as kind does: the file becomes YAML, and the context becomes current.
+/// Returns whether that replaced the entries of another cluster with the same name.
+pub fn export(owner: &KubeconfigOwner, admin_config: &str) -> Result<bool, Fatal> {
+    let mut has_replaced = false;
+    let select = |old: Value, admin_config: &Value| {
+        let old_authority = authority(&old, admin_config);
+        has_replaced =
+            old_authority.is_some() && old_authority != authority(admin_config, admin_config);
+
+        let mut tree = merged(old, admin_config)?;
+        tree["current-context"] = admin_config["current-context"].clone();
+        Some(tree)
+    };
+
+    owner.with_fs_ids(|| edit_file(&owner.file, admin_config, |_, _| false, select))?;
+    Ok(has_replaced)
 }
 
 /// Removes the entries of `admin_config` from a file, if they still belong to this cluster.
-fn remove(file: &Path, admin_config: &str) -> Result<(), Fatal> {
-    if file.exists() { edit_file(file, admin_config, without) } else { Ok(()) }
+pub fn remove(file: &Path, admin_config: &str) -> Result<(), Fatal> {
+    if file.exists() { edit_file(file, admin_config, is_json, without) } else { Ok(()) }
 }
 
 fn edit_file(
     file: &Path,
     admin_config: &str,
+    is_json: fn(&Path, &str) -> bool,
     change: impl FnOnce(Value, &Value) -> Option<Value>,
 ) -> Result<(), Fatal> {
     let admin_config: Value =
@@ -290,7 +312,7 @@ fn edit_file(
     let failed = |error: io::Error| Fatal(format!("--kubeconfig {}: {error}", file.display()));
     fs::create_dir_all(file.parent().unwrap_or(Path::new("/"))).map_err(failed)?;
 
-    let _lock = Lock::take(&file).map_err(|error| {
+    let _lock = wait_for_lock(&file).map_err(|error| {
         let lock = Lock::path(&file);
         let file = file.display();
         let lock = lock.display();
@@ -320,6 +342,19 @@ fn edit_file(
         false => knarr_yaml_core::to_string(&merged),
     };
     replace(&file, text.as_bytes(), Mode::Private).map_err(failed)
+}
+
+/// Retries as kind does, for clusters that are created in parallel. A lock file can only be polled.
+fn wait_for_lock(file: &Path) -> io::Result<Lock> {
+    for _ in 0..LOCK_RETRIES {
+        match Lock::take(file) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                std::thread::sleep(LOCK_RETRY_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+    Lock::take(file)
 }
 
 /// A kubeconfig keeps its format. A new one is JSON, which YAML parsers read too, unless its name
@@ -363,16 +398,17 @@ fn merged(mut old: Value, admin_config: &Value) -> Option<Value> {
     Some(old)
 }
 
+/// The CA in `tree` of the cluster that has the same name as that of `admin_config`.
+fn authority(tree: &Value, admin_config: &Value) -> Option<Value> {
+    let mut clusters = tree["clusters"].as_array().into_iter().flatten();
+    let cluster = clusters.find(|cluster| cluster["name"] == admin_config["clusters"][0]["name"]);
+    cluster.map(|cluster| cluster["cluster"]["certificate-authority-data"].clone())
+}
+
 /// Removes the entries of `admin_config` only if the CA matches: a later cluster may have taken the
 /// name.
 fn without(mut old: Value, admin_config: &Value) -> Option<Value> {
-    let authority = |tree: &Value| {
-        let mut clusters = tree["clusters"].as_array().into_iter().flatten();
-        let cluster =
-            clusters.find(|cluster| cluster["name"] == admin_config["clusters"][0]["name"]);
-        cluster.map(|cluster| cluster["cluster"]["certificate-authority-data"].clone())
-    };
-    if authority(&old) != authority(admin_config) {
+    if authority(&old, admin_config) != authority(admin_config, admin_config) {
         return Some(old);
     }
 
@@ -547,5 +583,17 @@ mod tests {
         let server = |context| load(Some(file.path()), context).ok().map(|config| config.server);
         let expected = [Some("https://a".to_owned()), Some("https://b".to_owned()), None];
         assert_eq!(["", "b", "c"].map(server), expected);
+    }
+
+    #[test]
+    fn export_reports_the_entries_of_another_cluster() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join("config");
+        let other = "clusters: [{name: knarr, cluster: {certificate-authority-data: b3RoZXIK}}]";
+        fs::write(&file, other).expect("written");
+
+        let owner = KubeconfigOwner::with(&file);
+        assert!(export(&owner, &knarr_kubeconfig_for("one")).expect("exported"));
+        assert!(!export(&owner, &knarr_kubeconfig_for("one")).expect("exported"));
     }
 }
