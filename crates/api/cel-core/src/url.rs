@@ -20,6 +20,15 @@ pub struct Url {
 impl Url {
     /// Reads an absolute URL or an absolute path.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        Self::parse_request_uri(text)?;
+
+        let (rest, fragment) = text.split_once('#').unwrap_or((text, ""));
+        unescape(fragment).map_err(|why| format!("parse {text:?}: {why}"))?;
+        Self::parse_request_uri(rest)
+    }
+
+    /// Go's `ParseRequestURI`, to which `#` is an ordinary character.
+    pub(crate) fn parse_request_uri(text: &str) -> Result<Self, String> {
         parse_url(text).map_err(|why| format!("parse {text:?}: {why}"))
     }
 
@@ -58,7 +67,6 @@ fn parse_url(text: &str) -> Result<Url, String> {
     }
 
     let (scheme, rest) = scheme(text)?;
-    let rest = rest.split('#').next().unwrap_or_default();
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let mut url = Url { scheme: scheme.to_lowercase(), query: query.into(), ..Url::default() };
 
@@ -73,8 +81,9 @@ fn parse_url(text: &str) -> Result<Url, String> {
     let path = match rest.strip_prefix("//") {
         Some(rest) if !scheme.is_empty() => {
             let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-            let host_and_port = authority.rsplit('@').next().unwrap_or_default();
+            let (userinfo, host_and_port) = authority.rsplit_once('@').unwrap_or(("", authority));
             url.host = parse_host(host_and_port)?;
+            check_userinfo(userinfo)?;
             path
         }
         _ => rest,
@@ -94,6 +103,14 @@ fn scheme(text: &str) -> Result<(&str, &str), String> {
     }
 }
 
+fn check_userinfo(text: &str) -> Result<(), String> {
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || "-._:~!$&'()*+,;=%@".contains(c);
+    if !text.chars().all(is_valid) {
+        return Err("net/url: invalid userinfo".into());
+    }
+    unescape(text).map(drop)
+}
+
 fn parse_host(text: &str) -> Result<String, String> {
     let port = match text.strip_prefix('[') {
         Some(rest) => rest.split_once(']').ok_or("missing ']' in host")?.1,
@@ -105,7 +122,7 @@ fn parse_host(text: &str) -> Result<String, String> {
         return Err(format!("invalid port {port:?} after host"));
     }
 
-    match text.find([' ', '<', '>', '"', '\\', '^', '`', '{', '|', '}']) {
+    match text.find([' ', '#', '<', '>', '"', '\\', '^', '`', '{', '|', '}']) {
         Some(offset) => Err(format!("invalid character {:?} in host name", &text[offset..=offset])),
         None => unescape(text),
     }
@@ -126,4 +143,20 @@ fn unescape(text: &str) -> Result<String, String> {
         return Err(format!("invalid URL escape {wrong:?}"));
     }
     Ok(percent::decode(text).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fragment_and_userinfo_are_validated_as_in_go() {
+        for text in ["http://#%blah$#@", "http://a#b", "http://a/#%zz", "http://a b@c", "x://%@c"] {
+            assert!(Url::parse_request_uri(text).is_err(), "{text}");
+        }
+
+        assert!(Url::parse_request_uri("http://a/?q#%zz").is_ok());
+        assert!(Url::parse("http://a/?q#%zz").is_err());
+        assert_eq!(Url::parse("http://user:p%40ss@a/b#c").unwrap().path, "/b");
+    }
 }

@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use core::sync::atomic::{AtomicU32, Ordering};
 
 use knarr_api_core::Cause;
-use knarr_json_core::Value;
+use knarr_json_core::{Str, Value};
 use spin::Once;
 
 use crate::table::{
@@ -25,6 +25,7 @@ use crate::validation::Validator;
 /// The maximum nesting of properties. Deeper fields are preserved unchanged.
 const MAX_DEPTH: usize = 50;
 const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
+const RESOURCE_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
 /// One version of a custom kind. Its types are built on first use: many kinds have no objects.
@@ -60,11 +61,24 @@ impl CustomType {
             builder.declare(&self.name, &schema, 0);
             builder.make_resource(self.root, Presence::OmitEmpty);
             let root = &mut builder.table.types[0];
-            root.open |= schema.get("properties").is_none();
+            root.is_bare = is_bare_schema(&schema);
+            root.open |= !root.is_bare && schema.get("properties").is_none();
             (root.validator, root.gvk) = (Some(self.validator.clone()), Some(self.gvk.clone()));
             builder.table
         })
     }
+}
+
+/// Whether an openAPIV3Schema neither declares nor preserves fields, so that a write prunes all but
+/// the type and the metadata. Releases before 0.4 stored them.
+pub fn is_bare_schema(schema: &Value) -> bool {
+    schema["type"] == "object" && schema.get("properties").is_none() && schema[PRESERVE] != true
+}
+
+/// The top-level fields of an object that a [bare schema](is_bare_schema) prunes.
+pub fn content_fields(object: &Value) -> impl Iterator<Item = (&Str, &Value)> {
+    let fields = object.as_object().into_iter().flatten();
+    fields.filter(|(name, _)| !RESOURCE_FIELDS.contains(&name.as_str()))
 }
 
 /// Custom types are equal if their names and schemas are.
@@ -117,10 +131,9 @@ impl Builder {
     /// Adds `apiVersion`, `kind` and `metadata` to a type.
     fn make_resource(&mut self, id: TypeId, presence: Presence) {
         let def = &mut self.table.types[id.index as usize];
-        let resource_fields = ["apiVersion", "kind", "metadata"];
-        def.fields.retain(|field| !resource_fields.contains(&&*field.name));
+        def.fields.retain(|field| !RESOURCE_FIELDS.contains(&&*field.name));
 
-        for name in resource_fields {
+        for name in RESOURCE_FIELDS {
             let shape = if name == "metadata" { Shape::Ref(self.metadata) } else { Shape::String };
             def.fields.push(Field { presence, ..field(name.into(), shape) });
         }

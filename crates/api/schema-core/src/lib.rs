@@ -35,7 +35,7 @@ mod validation;
 
 pub use cbor::{event_to_cbor, from_cbor, to_cbor};
 pub use cel::{declare_kind, field_path, validate_rules};
-pub use custom::{CustomType, custom_type_name};
+pub use custom::{CustomType, content_fields, custom_type_name, is_bare_schema};
 pub use decode::{DecodeError, Decoded, FieldIssue, strict_error};
 pub use encode::{encode, resource_version_offset, resource_version_text, with_resource_version};
 pub use formats::unknown_formats;

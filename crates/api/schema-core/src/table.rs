@@ -72,6 +72,8 @@ pub struct TypeDef {
     pub fields: Vec<Field>,
     /// Whether unknown fields are preserved. Only for custom types.
     pub open: bool,
+    /// Whether this is a custom kind with a [bare schema](crate::is_bare_schema).
+    pub is_bare: bool,
     /// Declared at run time: values of the wrong type are kept for [`Schema::validate`].
     pub custom: bool,
     /// The validator of a custom kind.

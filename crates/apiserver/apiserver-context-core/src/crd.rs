@@ -10,7 +10,7 @@ use knarr_api_core::{
     DefinitionVersion, Kind, PrinterColumn, ScalePaths, Scope, Subresource, compare_versions,
 };
 use knarr_json_core::Value;
-use knarr_schema_core::CustomType;
+use knarr_schema_core::{CustomType, is_bare_schema};
 
 use crate::object::{strings, text};
 
@@ -41,8 +41,12 @@ pub(crate) fn declared_by(crd: &Value, since: u64, old: &[Declared]) -> Vec<Decl
     versions.sort_by(|one, other| compare_versions(text(one, "/name"), text(other, "/name")));
     let declared = versions.into_iter().map(|version| {
         let kind = Arc::new(kind_of(crd, version, since));
-        let schema = &version["schema"]["openAPIV3Schema"];
-        let schema = CustomType::new(&kind.group, &kind.version, &kind.kind, schema);
+        let mut schema = version["schema"]["openAPIV3Schema"].clone();
+        // Only a CRD that was created through v1beta1 has this field.
+        if crd["spec"]["preserveUnknownFields"] == true && is_bare_schema(&schema) {
+            schema["x-kubernetes-preserve-unknown-fields"] = true.into();
+        }
+        let schema = CustomType::new(&kind.group, &kind.version, &kind.kind, &schema);
 
         let unchanged = old.iter().find(|old| *old.schema == schema);
         let schema = unchanged.map_or_else(|| Arc::new(schema), |old| old.schema.clone());

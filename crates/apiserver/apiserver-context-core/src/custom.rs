@@ -17,7 +17,7 @@ use bytes::Bytes;
 use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
 use knarr_json_core::Value;
 use knarr_mvcc_core::{Compare, CompareOp, CompareTarget, KeyRange, KeyValue, Revision};
-use knarr_schema_core::Schema;
+use knarr_schema_core::{Schema, content_fields};
 
 use crate::context::Context;
 use crate::conversion_webhook::convert;
@@ -49,11 +49,19 @@ fn coerce(schema: &Schema, api_version: &str, object: &mut Value, defaults: Defa
     else {
         return;
     };
-    *object = decoded.tree;
+
+    let original = core::mem::replace(object, decoded.tree);
     if defaults == Defaults::Add {
         schema.default(id, object);
     }
     schema.normalize(id, object);
+
+    // What earlier releases stored under a bare schema stays readable until the next write.
+    if schema.get(id).is_bare {
+        for (name, value) in content_fields(&original) {
+            object[name.as_str()] = value.clone();
+        }
+    }
 }
 
 fn encode(kind: &Kind, api_version: &str, object: &Value) -> Bytes {

@@ -40,6 +40,7 @@ use crate::response::Response;
 use crate::subresource::Subresource;
 use crate::{audit, bindings, eviction, past};
 
+mod applied_nulls;
 mod codec;
 mod unsafe_delete;
 
@@ -115,6 +116,8 @@ pub(crate) struct Write {
     body_issues: Vec<String>,
     /// The admission warnings of the last attempt.
     admission_warnings: Vec<String>,
+    /// See [`applied_nulls`].
+    validates_nulls: bool,
     names_tried: u32,
     /// Names of ResourceQuotas that were charged before the object is written.
     charged: BTreeSet<String>,
@@ -198,6 +201,7 @@ impl Write {
             warnings: Vec::new(),
             body_issues: Vec::new(),
             admission_warnings: Vec::new(),
+            validates_nulls: false,
             names_tried: 0,
             charged: BTreeSet::new(),
             conversions: Conversions::default(),
@@ -504,7 +508,7 @@ impl Write {
             exchange.context().config.features,
         );
         attributes.is_bootstrap = exchange.is_bootstrap;
-        admission::admit(exchange, &attributes, &mut tree).await?;
+        self.admit(exchange, &attributes, &mut tree).await?;
 
         let ctx = &exchange.context();
         (self.strategy().authorize)(ctx, &attributes, &tree)?;
@@ -516,8 +520,9 @@ impl Write {
 
         self.authorize_create(ctx)?;
         admission::validate(exchange, &mut attributes, &tree).await?;
-        // Upstream checks this in storage, so validation and admission answer first.
-        if sent_revision != 0 {
+        // Upstream checks this in storage, so validation and admission answer first, and a dry run
+        // passes.
+        if sent_revision != 0 && !self.dry_run {
             let message = "resourceVersion should not be set on objects to be created";
             return Err(Status::bad_request(message));
         }
@@ -542,7 +547,8 @@ impl Write {
         let mut causes = strategies::validate(ctx, attributes, tree);
         let id = self.object_type(ctx)?;
         let status_only = false;
-        for warning in ctx.schema().validate(id, tree, None, status_only, &mut causes) {
+        let validated = self.with_applied_nulls(tree);
+        for warning in ctx.schema().validate(id, &validated, None, status_only, &mut causes) {
             attributes.warn(warning);
         }
 
@@ -642,7 +648,7 @@ impl Write {
         // A write on behalf of a request was already admitted as that request.
         let needs_admission = self.subresource != Subresource::Whole;
         if needs_admission {
-            admission::admit(exchange, &attributes, &mut sent).await?;
+            self.admit(exchange, &attributes, &mut sent).await?;
             (self.strategy().authorize)(&exchange.context(), &attributes, &sent)?;
         }
 
@@ -672,7 +678,13 @@ impl Write {
         }
         let id = self.object_type(ctx)?;
         let schema = ctx.schema();
-        let warnings = schema.validate(id, &tree, Some(&live), status_only, &mut causes);
+        let warnings = schema.validate(
+            id,
+            &self.with_applied_nulls(&tree),
+            Some(&live),
+            status_only,
+            &mut causes,
+        );
         warnings.into_iter().for_each(|text| attributes.warn(text));
         if !causes.is_empty() {
             return Err(Status::invalid(&self.kind, &self.target.name, &causes));

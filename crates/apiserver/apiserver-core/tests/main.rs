@@ -12,6 +12,7 @@ mod golden;
 mod growth;
 mod namespace_history;
 mod operations;
+mod operators;
 mod paging;
 mod query_parameters;
 mod replaced_node;

@@ -7,8 +7,11 @@ use knarr_ingress_annotations_core as ingress_annotations;
 use knarr_json_core::Value;
 use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_process::fatal::Fatal;
+use knarr_schema_core::{content_fields, is_bare_schema};
 use knarr_store::Past;
 use knarr_store::mvcc::KeyRange;
+
+const CRDS: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/";
 
 /// Why an object needs attention before an upgrade.
 type Check = fn(&Value, &ReservedPorts) -> Option<String>;
@@ -25,7 +28,7 @@ const CHECKS: [(&str, &str, Check); 9] = [
     ("/registry/gateway.networking.k8s.io/gateways/", "gateway", reserved_listener),
     ("/registry/pods/", "pod", |pod, ports| ports.host_port_problems(&pod["spec"]).next()),
     ("/registry/namespaces/", "namespace", |it, _| lost_finalizer(it)),
-    ("/registry/apiextensions.k8s.io/customresourcedefinitions/", "crd", |it, _| lost_schema(it)),
+    (CRDS, "crd", |it, _| lost_schema(it)),
 ];
 
 /// The ports of the API servers and kubelets, which every release has stored, and those that
@@ -80,7 +83,52 @@ pub(crate) fn warnings(data: &Path) -> Result<Vec<String>, Fatal> {
             warnings.extend(problem.map(|problem| format!("{kind} {name}: {problem}")));
         }
     }
+
+    for crd in objects(&past, CRDS)?.iter().filter(|crd| has_bare_schema(crd)) {
+        warnings.extend(pruning_warnings(&past, crd)?);
+    }
     Ok(warnings)
+}
+
+fn has_bare_schema(crd: &Value) -> bool {
+    let spec = &crd["spec"];
+    let versions = spec["versions"].as_array().into_iter().flatten();
+    // Upstream stores a schema that all versions share in `validation`.
+    let mut schemas = versions.map(|version| &version["schema"]).chain([&spec["validation"]]);
+
+    spec["preserveUnknownFields"] != true
+        && schemas.any(|schema| is_bare_schema(&schema["openAPIV3Schema"]))
+}
+
+/// A warning for each object that has fields which its CRD's bare schema prunes.
+fn pruning_warnings(past: &Past, crd: &Value) -> Result<Vec<String>, Fatal> {
+    let group = crd["spec"]["group"].as_str().unwrap_or_default();
+    let plural = crd["spec"]["names"]["plural"].as_str().unwrap_or_default();
+    let prefix = format!("/registry/{group}/{plural}/");
+
+    let mut warnings = Vec::new();
+    for stored in past.state(&KeyRange::prefix(prefix.clone()), past.newest())?.kvs {
+        let problem = match serde_json::from_slice(&stored.value) {
+            Ok(object) => pruned_fields(&object),
+            Err(_) => Some("not checked for fields to be pruned: it is encrypted".to_owned()),
+        };
+        let name = String::from_utf8_lossy(&stored.key[prefix.len()..]);
+        warnings.extend(problem.map(|problem| format!("{plural}.{group} {name}: {problem}")));
+    }
+    Ok(warnings)
+}
+
+fn pruned_fields(object: &Value) -> Option<String> {
+    let names: Vec<&str> = content_fields(object).map(|(name, _)| name.as_str()).collect();
+    if names.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "a write will prune {}: set x-kubernetes-preserve-unknown-fields in each schema of its \
+         CRD that has no properties",
+        names.join(", ")
+    ))
 }
 
 /// Warns of a Service on a reserved port: the packet rules of a node that is not upgraded would
@@ -157,5 +205,21 @@ mod tests {
         assert_eq!(warning("v1", json!({"versions": whole})), None);
         assert_eq!(warning("v1", json!({"versions": bare, "preserveUnknownFields": true})), None);
         assert_eq!(warning("v1beta1", json!({"versions": bare, "validation": {}})), None);
+    }
+
+    #[test]
+    fn fields_that_a_bare_schema_will_prune_are_named() {
+        let is_bare = |schema: Value| {
+            let version = json!({"schema": {"openAPIV3Schema": schema}});
+            has_bare_schema(&json!({"spec": {"versions": [version]}}))
+        };
+        assert!(is_bare(json!({"type": "object"})));
+        assert!(!is_bare(json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true})));
+        assert!(!is_bare(json!({"type": "object", "properties": {"spec": {}}})));
+
+        let mut object = json!({"apiVersion": "example.org/v1", "kind": "Box", "metadata": {}});
+        assert_eq!(pruned_fields(&object), None);
+        object["spec"] = json!({"size": 1});
+        assert!(pruned_fields(&object).unwrap().starts_with("a write will prune spec:"));
     }
 }

@@ -39,7 +39,7 @@ const FORMAT: &[&str] = &["() kubernetes.NamedFormat"];
 pub(super) const ROWS: &[Row] = &[
     ("url", Cost::Text, Run::Plain(|args| parse(args, url)), &["(string) kubernetes.URL"]),
     ("jsonpatch.escapeKey", Cost::Text, Run::Plain(escape_key), &["(string) string"]),
-    ("isURL", ONE, Run::Plain(|args| is(args, url)), &["(string) bool"]),
+    ("isURL", ONE, Run::Plain(|args| is(args, request_uri)), &["(string) bool"]),
     ("getScheme", ONE, Run::Plain(|args| url_part(args, |url| &url.scheme)), URL_PART),
     ("getHost", ONE, Run::Plain(|args| url_part(args, |url| &url.host)), URL_PART),
     ("getHostname", ONE, Run::Plain(|args| url_part(args, Url::hostname)), URL_PART),
@@ -161,7 +161,7 @@ static FORMATS: [(&str, Format); 13] = [
         format_of("DNS1035LabelPrefix", |text| names::dns1035_label(&prefix(text)), 30),
     ),
     ("labelValue", format_of("LabelValue", names::label_value, 40)),
-    ("uri", format_of("URI", |text| Url::parse(text).map(drop), 1103)),
+    ("uri", format_of("URI", |text| Url::parse_request_uri(text).map(drop), 1103)),
     ("uuid", format_of("uuid", is_uuid, 84)),
     ("byte", format_of("byte", is_base64, 84)),
     ("date", format_of("date", is_date, 243)),
@@ -261,6 +261,10 @@ fn escape_key(args: &[Value]) -> Outcome {
 fn url(text: &str) -> Result<Extension, String> {
     let why = |why| format!("URL parse error during conversion from string: {why}");
     Url::parse(text).map(Extension::Url).map_err(why)
+}
+
+fn request_uri(text: &str) -> Result<Extension, String> {
+    Url::parse_request_uri(text).map(Extension::Url)
 }
 
 fn url_part(args: &[Value], part: fn(&Url) -> &str) -> Outcome {
