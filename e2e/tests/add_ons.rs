@@ -161,3 +161,25 @@ mod long {
         });
     }
 }
+
+#[test]
+fn built_in_objects_return_with_their_crds() {
+    alone(|machine| {
+        let args = "server @data @kubeconfig --load-balancer-ip-range 192.0.2.0/28";
+        let _server = start(machine, args);
+
+        for (crd, name) in [
+            ("gatewayclasses.gateway.networking.k8s.io", "knarr"),
+            ("ippools.network.knarr.io", "default"),
+        ] {
+            let exists = || machine.try_kubectl(&format!("get {crd} -o name")).out.contains(name);
+            eventually(PATIENCE, "the object is created", exists);
+
+            let mut manifest = machine.json(&format!("get crd {crd}"));
+            manifest["metadata"]["resourceVersion"].take();
+            machine.kubectl(&format!("delete crd {crd}"));
+            machine.kubectl_with("create -f -", &manifest.to_string());
+            eventually(PATIENCE, "the object is created again", exists);
+        }
+    });
+}

@@ -23,6 +23,9 @@ use crate::response::Response;
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
+/// Preinstalled groups whose resource names other projects use too, such as Flux's `helmcharts`.
+const ADD_ON_GROUPS: [&str; 2] = ["helm.cattle.io", "network.knarr.io"];
+
 /// The path of OpenAPI v2 in protobuf. The content is the same.
 pub const OPENAPI_V2_PROTOBUF: &str = "/openapi/v2.pb";
 
@@ -110,8 +113,8 @@ fn group_version(group: &str, version: &str) -> String {
     if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") }
 }
 
-/// Groups with their versions: the built-in ones, those of CRDs by name, and then those of
-/// aggregated API servers. A client resolves an ambiguous name to the first.
+/// Groups with their versions: the built-in ones, those of CRDs by name, those of aggregated API
+/// servers, and [`ADD_ON_GROUPS`]. A client resolves an ambiguous name to the first.
 fn group_versions(ctx: &Context) -> Vec<(&str, Vec<&str>)> {
     let views = &*ctx.views;
     let mut groups = views.catalog.groups();
@@ -129,6 +132,8 @@ fn group_versions(ctx: &Context) -> Vec<(&str, Vec<&str>)> {
             None => groups.push((group, [version].into())),
         }
     }
+
+    groups.sort_by_key(|(group, _)| ADD_ON_GROUPS.contains(group));
     groups
 }
 

@@ -70,7 +70,7 @@ static RESET_FIELDS: &[(&str, &str, &str, ResetFields)] = &[
     ("resource.k8s.io", "resourceclaims", "status", STATUS_ALONE),
     ("storage.k8s.io", "volumeattachments", "status", STATUS_ALONE),
 ];
-/// The field manager of the preinstalled CRDs, as a prefix of conflict messages.
+/// The field manager of preinstalled objects, as a prefix of conflict messages.
 const PREINSTALLED: &str = "\"kube-apiserver\" using ";
 const STATUS_ALONE: ResetFields = except(&["spec", "metadata"]);
 
@@ -238,11 +238,11 @@ impl ManagedFields<'_> {
         mode: Mode,
     ) -> Result<Value, Status> {
         let apply = |mode| self.with(|fields| fields.apply(live, config, self.manager, mode));
-        let is_crd = !self.kind.custom && self.kind.kind == "CustomResourceDefinition";
         let applied = match apply(mode) {
-            // Upstream has no preinstalled CRDs, so installers do not expect these conflicts.
+            // Upstream does not have these objects, so installers do not expect these conflicts.
             Err(Refusal::Conflicts(conflicts))
-                if is_crd && conflicts.iter().all(|it| it.manager.starts_with(PREINSTALLED)) =>
+                if is_replaceable(self.kind, config)
+                    && conflicts.iter().all(|it| it.manager.starts_with(PREINSTALLED)) =>
             {
                 apply(Mode::Force)
             }
@@ -270,6 +270,19 @@ impl ManagedFields<'_> {
             Some(list) => set(object, &MANAGED_FIELDS, list),
             None => drop(take(object)),
         }
+    }
+}
+
+/// Whether knarr may have preinstalled an object under a name that belongs to another project.
+fn is_replaceable(kind: &Kind, object: &Value) -> bool {
+    let name = &object["metadata"]["name"];
+    match kind.kind.as_str() {
+        _ if kind.custom => false,
+        "CustomResourceDefinition" => true,
+        "StorageClass" => name == "local-path",
+        // Releases before 0.4 created metrics-server's role. It stays, because it may be bound.
+        "ClusterRole" => name == "system:aggregated-metrics-reader",
+        _ => false,
     }
 }
 

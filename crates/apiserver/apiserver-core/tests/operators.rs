@@ -94,3 +94,52 @@ fn apply_refuses_null_unless_the_field_is_nullable_or_has_a_default() {
     assert_eq!(apply(&mut cluster, BOXES, "user", &invalid), 422);
     assert_eq!(apply(&mut cluster, BOXES, "knarr-manifests", &invalid), 200);
 }
+
+/// Creates an object with the field manager of bootstrap objects.
+fn preinstall(cluster: &mut Cluster, collection: &str, object: &Value) {
+    let target = format!("{collection}?fieldManager=kube-apiserver");
+    assert_eq!(write(cluster, Method::Post, &target, object).code, 201);
+}
+
+#[test]
+fn metrics_server_installs_its_role_in_new_and_upgraded_clusters() {
+    let roles = "/apis/rbac.authorization.k8s.io/v1/clusterroles";
+    let role = |resources: Value| {
+        json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole",
+            "metadata": {"name": "system:aggregated-metrics-reader"},
+            "rules": [{"apiGroups": ["metrics.k8s.io"], "resources": resources, "verbs": ["get"]}]})
+    };
+    let theirs = role(json!(["pods", "nodes"]));
+    assert_eq!(apply(&mut Cluster::new(), roles, "installer", &theirs), 201);
+
+    let mut upgraded = Cluster::new();
+    preinstall(&mut upgraded, roles, &role(json!(["nodes", "pods"])));
+    assert_eq!(apply(&mut upgraded, roles, "installer", &theirs), 200);
+    assert_eq!(apply(&mut upgraded, roles, "other", &role(json!(["pods"]))), 409);
+}
+
+#[test]
+fn built_in_storage_class_gives_way_only_to_ranchers_provisioner() {
+    let classes = "/apis/storage.k8s.io/v1/storageclasses";
+    let class = |provisioner: &str| {
+        json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
+            "metadata": {"name": "local-path"}, "provisioner": provisioner})
+    };
+    let mut cluster = Cluster::new();
+    cluster.respond(&ScriptRequest::new(Method::Delete, &format!("{classes}/local-path")));
+    preinstall(&mut cluster, classes, &class("knarr.io/local-path"));
+
+    assert_eq!(apply(&mut cluster, classes, "installer", &class("example.org/other")), 422);
+    assert_eq!(apply(&mut cluster, classes, "installer", &class("rancher.io/local-path")), 200);
+}
+
+#[test]
+fn discovery_lists_installed_groups_before_those_of_built_in_add_ons() {
+    let mut cluster = Cluster::new();
+    define_boxes(&mut cluster, &json!({"type": "object"}));
+
+    let list = cluster.get("/apis");
+    let groups = list["groups"].as_array().unwrap();
+    let position = |name: &str| groups.iter().position(|group| group["name"] == name).unwrap();
+    assert!(position("x.example") < position("helm.cattle.io"));
+}

@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use knarr_api_core::{Cause, names};
 use knarr_apiserver_context_core::{Attributes, authz};
 use knarr_json_core::Value;
+use knarr_pod_api_core::storage::LOCAL_PATH_PROVISIONER;
 
 use crate::part::Part;
 use crate::volume_source::validate_driver_name;
@@ -22,7 +23,9 @@ pub(crate) fn validate_class(tree: &Value, live: Option<&Value>, out: &mut Vec<C
     let root = Part::root(tree);
     if let Some(live) = live {
         for field in ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"] {
-            root.get(field).immutable(&live[field], out);
+            if field != "provisioner" || !replaces_built_in_class(tree, live) {
+                root.get(field).immutable(&live[field], out);
+            }
         }
         return;
     }
@@ -46,6 +49,14 @@ pub(crate) fn validate_class(tree: &Value, live: Option<&Value>, out: &mut Vec<C
             expressions.duplicate(&"".into(), out);
         }
     }
+}
+
+/// Whether Rancher's local-path-provisioner takes its class name back. Existing volumes are not
+/// affected, because each names its provisioner.
+fn replaces_built_in_class(tree: &Value, live: &Value) -> bool {
+    live["metadata"]["name"] == "local-path"
+        && live["provisioner"] == LOCAL_PATH_PROVISIONER
+        && tree["provisioner"] == "rancher.io/local-path"
 }
 
 /// Validates a provisioner name; upper case is allowed.

@@ -29,6 +29,8 @@ use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, SERVICES};
 use crate::service_ip::RANGES;
 use pools::{BY_ADDRESS, LACKING, NODE_ADDRESS, Source};
 
+/// The field manager of the controllers' writes.
+const FIELD_MANAGER: &str = "kube-controller-manager";
 /// The label of nodes that load balancers must not use.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// Finds the Services whose load balancer addresses knarr assigns.
@@ -218,11 +220,33 @@ fn balance(cache: &InformerCache, cached_service: &CachedObject) -> Plan {
     if service.balanced_ports.is_empty() || cached_service.meta.deleting() {
         return Plan::writes(publish(cached_service, &[]).into_iter().collect());
     }
-    match Source::of(cache, cached_service) {
+
+    let mut plan = match Source::of(cache, cached_service) {
         Source::Unknown => Plan::cache_is_stale(),
         Source::Nodes => assign_node_addresses(cache, cached_service),
         Source::Pools(pools) => pools::prune(cache, cached_service, &pools),
+    };
+    if plan.has_requests() {
+        plan.events.extend(conflict_event(cached_service));
     }
+    plan
+}
+
+/// The warning for replacing addresses that another controller, such as MetalLB, has written.
+fn conflict_event(service: &CachedObject) -> Option<Event> {
+    let entries = service.field(&["metadata", "managedFields"]);
+    let other = elements(&entries).map(api::ManagedFieldsEntry).find(|entry| {
+        let owns_addresses =
+            entry.fields_v1()["f:status"]["f:loadBalancer"]["f:ingress"].is_object();
+        owns_addresses && entry.manager() != FIELD_MANAGER
+    })?;
+
+    let message = format!(
+        "Replacing the addresses set by {:?}. To use another load balancer, start the servers \
+         with --disable load-balancer, or set spec.loadBalancerClass",
+        other.manager()
+    );
+    Some(event(service, EventKind::Warning, "LoadBalancerConflict", message))
 }
 
 /// Assigns the nodes' addresses to a Service, if its ports are free there.

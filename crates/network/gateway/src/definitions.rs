@@ -29,7 +29,14 @@ async fn try_install(client: &Client) -> Result<(), ClientError> {
     if served(client).await.len() < Kind::GATEWAY_API.len() {
         define(client).await?;
     }
+    create_class(client).await
+}
 
+/// Creates this gateway's GatewayClass unless it exists.
+///
+/// # Errors
+/// The API server refused it, or is unavailable.
+pub async fn create_class(client: &Client) -> Result<(), ClientError> {
     let class = json!({"apiVersion": Kind::GatewayClass.resource().api_version,
         "kind": "GatewayClass", "metadata": {"name": "knarr"},
         "spec": {"controllerName": GATEWAY_CONTROLLER}});

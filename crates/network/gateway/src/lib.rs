@@ -59,7 +59,7 @@ use tokio::sync::watch;
 
 pub use classes::serve_classes;
 pub use controller::{Controller, Proxy};
-pub use definitions::install;
+pub use definitions::{create_class, install};
 pub use keys::{KeyPair, has_certificate, read as read_key_pair};
 pub use knarr_gateway_core::registration::{AddressSource, Identity};
 pub use knarr_gateway_core::{

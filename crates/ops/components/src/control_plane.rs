@@ -43,7 +43,7 @@ use crate::data_plane::DataPlane;
 use crate::kubelet::optional;
 use crate::virtual_ip::VirtualIpHolder;
 use crate::{
-    backup_schedule, connection, controller_manager, etcd, gateway, health, history_purge,
+    backup_schedule, connection, controller_manager, etcd, gateway, health, history_purge, ip_pool,
     missed_rotation, recovery, scheduler, storage,
 };
 
@@ -376,6 +376,8 @@ impl ControlPlane {
 
         // Installs the gateway's objects now, and again after each restore.
         self.spawn_gateway_installer(classes);
+        let class = gateway::maintain_class(bootstrap_client(self.server.clone()));
+        tokio::spawn(process::unless_shutdown(shutdown.clone(), class));
         Ok(())
     }
 
@@ -459,6 +461,10 @@ fn start_reconcilers(
 
     let purge = history_purge::finish(client_of(server.clone()), config.data_dir.clone());
     tokio::spawn(process::unless_shutdown(shutdown.clone(), purge));
+
+    let ranges = config.load_balancer_ranges.clone();
+    let pool = ip_pool::maintain_default(ranges, bootstrap_client(server.clone()));
+    tokio::spawn(process::unless_shutdown(shutdown.clone(), pool));
 }
 
 /// Refuses a data directory that this server must not start on. Changes nothing.

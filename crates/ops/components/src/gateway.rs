@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_api_core::ip::{Cidr, Family};
-use knarr_client::Client;
+use knarr_client::{Client, START_TIMEOUT, is_transient, retry};
 use knarr_data_plane::{Credentials, Desired, GatewaySettings, Settings};
 use knarr_gateway::{Controller, Proxy};
 use knarr_handover::Phase;
@@ -18,6 +18,7 @@ use knarr_process::sd_notify;
 use tokio::sync::watch;
 
 use crate::connection;
+use crate::crd_watch::CrdWatch;
 use crate::data_plane::DataPlane;
 
 /// The interval at which the controller's certificates are checked, besides at steps of the clock.
@@ -124,4 +125,15 @@ pub fn sources(pods: &[Cidr], host_addresses: &[IpAddr]) -> Arc<[(Cidr, IpAddr)]
         ))
     };
     pods.iter().filter_map(source).collect()
+}
+
+/// Creates the GatewayClass whenever its CRD is installed.
+pub(crate) async fn maintain_class(client: Client) {
+    let mut crd = CrdWatch::start(client.clone(), "gatewayclasses.gateway.networking.k8s.io");
+    while crd.installed().await {
+        let create = || knarr_gateway::create_class(&client);
+        if let Err(error) = retry(START_TIMEOUT, create, is_transient).await {
+            tracing::warn!(%error, "failed to create the GatewayClass; restart a server");
+        }
+    }
 }

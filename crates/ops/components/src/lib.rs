@@ -10,6 +10,7 @@ pub mod connection;
 pub mod container_runtime;
 pub mod control_plane;
 pub mod controller_manager;
+mod crd_watch;
 pub mod credentials;
 pub mod data_plane;
 pub mod dns;

@@ -301,6 +301,11 @@ fn is_service_lb(object: &Value) -> bool {
 
 /// Why an object is dropped. Secrets are judged by their key, as they may be encrypted.
 fn drop_reason(key: &str, object: &Value, add_ons: AddOns) -> Reason {
+    // It may be bound, and knarr's role for the metrics API has another name.
+    if key == "/registry/clusterroles/system:aggregated-metrics-reader" {
+        return None;
+    }
+
     let kind = text(object, "/kind");
     let crd_group =
         if kind == "CustomResourceDefinition" { text(object, "/spec/group") } else { "" };

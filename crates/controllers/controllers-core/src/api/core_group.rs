@@ -321,6 +321,7 @@ views! {
     LabelSelector in "meta.v1" {}
 
     ManagedFieldsEntry in "meta.v1" {
+        manager "manager": &'a str,
         time "time": Option<Timestamp>,
         fields_v1 "fieldsV1": &'a Value,
     }
