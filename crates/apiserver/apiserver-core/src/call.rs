@@ -167,7 +167,7 @@ async fn dispatch(
         return Ok(response);
     }
     if info.group == usage::GROUP && exchange.context().config.serves_metrics() {
-        return resource_metrics::serve(exchange, &info).await;
+        return resource_metrics::serve(exchange, request, &info).await;
     }
     if info.path == TUNNEL_PATH {
         return tunnel::offer(&exchange.context(), request, user);

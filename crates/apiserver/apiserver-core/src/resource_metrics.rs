@@ -3,25 +3,32 @@
 
 use alloc::borrow::ToOwned;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::{GroupResource, LabelSelector, ObjectKey, Reason, Status};
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::{FieldSelector, GroupResource, LabelSelector, ObjectKey, Reason, Status};
 use knarr_apiserver_context_core::metadata::seconds;
-use knarr_apiserver_context_core::object::{key_of, tree};
+use knarr_apiserver_context_core::object::{key_of, text, tree};
 use knarr_apiserver_context_core::proxy::{ProxyMode, ProxyTarget};
-use knarr_apiserver_context_core::request::RequestInfo;
+use knarr_apiserver_context_core::request::{Request, RequestInfo};
 use knarr_apiserver_context_core::usage::{GROUP, ResourceMetrics, Usage, resources};
 use knarr_apiserver_context_core::{Context, Exchange};
 use knarr_json_core::{Value, json};
+use knarr_tables_core::TableOptions;
 
+use crate::read::Rendering;
 use crate::response::Response;
 use crate::streams::server_of;
 
 const API_VERSION: &str = "metrics.k8s.io/v1beta1";
 
 /// Serves the group's discovery document and its objects.
-pub(crate) async fn serve(exchange: &Exchange, info: &RequestInfo) -> Result<Response, Status> {
+pub(crate) async fn serve(
+    exchange: &Exchange,
+    request: &Request,
+    info: &RequestInfo,
+) -> Result<Response, Status> {
     let kind = match info.resource.as_str() {
         "" if info.path.trim_matches('/') == "apis/metrics.k8s.io/v1beta1" => {
             return Ok(Response::json(200, &resource_list()));
@@ -38,12 +45,17 @@ pub(crate) async fn serve(exchange: &Exchange, info: &RequestInfo) -> Result<Res
     let targets = targets(&exchange.context());
     let metrics = exchange.resource_metrics(targets).await;
     let ctx = exchange.context();
-    let mut items = objects(&ctx, info, &metrics)?;
+    let items = objects(&ctx, info, &metrics)?;
 
-    if info.verb == "get" {
+    if info.verb == "get" && items.is_empty() {
         let resource = GroupResource { group: GROUP, resource: &info.resource };
-        let missing = || Status::not_found(resource, &format!("{}", info.object));
-        return items.pop().map(|item| Response::json(200, &item)).ok_or_else(missing);
+        return Err(Status::not_found(resource, &format!("{}", info.object)));
+    }
+    if let Rendering::Table(options) = Rendering::requested(request, info)? {
+        return Ok(Response::json(200, &table(items, &metrics, options)));
+    }
+    if info.verb == "get" {
+        return Ok(Response::json(200, &items[0]));
     }
 
     let list = json!({"kind": format!("{kind}List"), "apiVersion": API_VERSION, "metadata": {},
@@ -80,6 +92,7 @@ fn objects(
     let kind = ctx.catalog().preferred(resource).ok_or_else(Status::no_such_path)?;
     let selector = LabelSelector::parse(info.query.get("labelSelector"));
     let selector = selector.map_err(|error| Status::bad_request(format!("{error}")))?;
+    let fields = field_selector(info)?;
 
     let ObjectKey { namespace, name } = &info.object;
     let prefix = match &**namespace {
@@ -110,9 +123,66 @@ fn objects(
         }
         object["timestamp"] = seconds(metrics.timestamp).into();
         object["window"] = format!("{:.3}s", metrics.window).into();
-        objects.push(object);
+        if fields.matches_custom(&object) {
+            objects.push(object);
+        }
     }
     Ok(objects)
+}
+
+fn field_selector(info: &RequestInfo) -> Result<FieldSelector, Status> {
+    let selector = FieldSelector::parse(info.query.get("fieldSelector"));
+    let selector = selector.map_err(|error| Status::bad_request(error.0))?;
+
+    let is_known = |path: &str| path == "metadata.name" || path == "metadata.namespace";
+    if let Some(path) = selector.paths().find(|path| !is_known(path)) {
+        return Err(Status::bad_request(format!(
+            r#"{path:?} is not a known field selector: only "metadata.name", "metadata.namespace""#
+        )));
+    }
+    Ok(selector)
+}
+
+/// A Table with metrics-server's columns.
+fn table(objects: Vec<Value>, metrics: &ResourceMetrics, options: TableOptions) -> Value {
+    let columns =
+        [("Name", "name"), ("cpu", "quantity"), ("memory", "quantity"), ("Window", "duration")];
+    let column = |(name, format): (&str, &str)| json!({"name": name, "type": "string", "format": format, "description": "", "priority": 0});
+    let columns: Vec<Value> = columns.into_iter().map(column).collect();
+
+    let window = format!("{:.3}", metrics.window);
+    let window = format!("{}s", window.trim_end_matches('0').trim_end_matches('.'));
+
+    let mut rows = Vec::new();
+    for object in objects {
+        let key =
+            ObjectKey::new(text(&object, "/metadata/namespace"), text(&object, "/metadata/name"));
+        let usage = total_usage(&key, metrics);
+        let cpu = canonical(&format!("{}n", usage.cpu_nanocores));
+        let memory = canonical(&format!("{}Ki", usage.memory_bytes / 1024));
+
+        let object = options.row.of(object, options.api_version);
+        rows.push(json!({"cells": [key.name, cpu, memory, window], "object": object}));
+    }
+
+    json!({"kind": "Table", "apiVersion": options.api_version, "metadata": {},
+        "columnDefinitions": columns, "rows": rows})
+}
+
+/// The usage of a node, or of all containers of a Pod.
+fn total_usage(key: &ObjectKey, metrics: &ResourceMetrics) -> Usage {
+    let Some(containers) = metrics.pods.get(key) else {
+        return metrics.nodes.get(&key.name).copied().unwrap_or_default();
+    };
+
+    containers.values().fold(Usage::default(), |sum, usage| Usage {
+        cpu_nanocores: sum.cpu_nanocores.saturating_add(usage.cpu_nanocores),
+        memory_bytes: sum.memory_bytes.saturating_add(usage.memory_bytes),
+    })
+}
+
+fn canonical(quantity: &str) -> String {
+    quantity.parse::<Quantity>().map_or_else(|_| quantity.to_owned(), |parsed| parsed.to_string())
 }
 
 /// A NodeMetrics or PodMetrics without metadata; `None` if no usage has been reported.

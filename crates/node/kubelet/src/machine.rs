@@ -172,6 +172,8 @@ fn tasks(load: &str) -> Option<i64> {
 /// A file system's bytes, and its inodes if it counts them.
 pub(crate) struct FileSystem {
     pub(crate) bytes: Observation,
+    /// The free bytes that only root may use.
+    pub(crate) reserved: i64,
     pub(crate) inodes: Option<Observation>,
     /// The device number.
     pub(crate) device: u64,
@@ -184,6 +186,7 @@ pub(crate) fn file_system(folder: &Path) -> io::Result<FileSystem> {
     let inodes = Observation { available: number(found.f_favail), capacity: number(found.f_files) };
     Ok(FileSystem {
         bytes: Observation { available: bytes(found.f_bavail), capacity: bytes(found.f_blocks) },
+        reserved: bytes(found.f_bfree.saturating_sub(found.f_bavail)),
         inodes: (inodes.capacity > 0).then_some(inodes),
         device: rustix::fs::stat(folder)?.st_dev,
     })

@@ -13,7 +13,7 @@ use knarr_kubelet_core::config;
 use knarr_kubelet_core::eviction::Observation;
 use knarr_kubelet_core::stats::{
     ContainerStats, CpuRates, FsStats, FsUsage, GroupStats, Measure, NodeStats, PodStats,
-    ProbeCounts, ProcessStats, VolumeStats, device_of, measure,
+    ProbeCounts, ProcessStats, VolumeStats, device_of, is_container_link, measure,
 };
 use knarr_kubelet_core::volumes::claim_name;
 use knarr_mount::disk_usage;
@@ -135,6 +135,7 @@ pub(crate) async fn sample(
         Detail::Disks => writable_layer_usage(node).await?,
         _ => BTreeMap::new(),
     };
+    let image_bytes = if detail == Detail::Disks { image_bytes(node).await? } else { 0 };
 
     let volumes = join_all(targets.iter().map(|target| volumes(node, target, detail))).await;
     let shared_node = node.clone();
@@ -147,6 +148,7 @@ pub(crate) async fn sample(
         let _scan = scan;
         let mut stats = machine_stats(&shared_node)
             .map_err(|error| CriError { code: Code::Unknown, message: error.to_string() })?;
+        stats.image_bytes = image_bytes;
         if detail == Detail::Processes {
             stats.qos_groups = qos_groups(&shared_node);
             stats.devices = devices(&shared_node);
@@ -172,6 +174,16 @@ async fn add_container_resources(node: &Node, targets: &mut [Target]) {
             }
         }
     }
+}
+
+/// The runtime's figure, or else the sum of the images' sizes, as in upstream's two providers.
+async fn image_bytes(node: &Node) -> Result<u64, CriError> {
+    let file_systems = node.images.image_fs_info().await?;
+    if let Some(bytes) = file_systems.first().and_then(|it| it.used_bytes) {
+        return Ok(bytes);
+    }
+
+    Ok(node.images.list_images().await?.iter().map(|image| image.size).sum())
 }
 
 /// The usage of each container's writable layer, by container ID.
@@ -246,7 +258,7 @@ fn machine_stats(node: &Node) -> io::Result<NodeStats> {
         memory_rss,
         swap: (swap, swap.saturating_sub(swap_free)),
         root: node.cgroups.stats("/"),
-        interfaces: links("self"),
+        interfaces: links("self").into_iter().filter(|it| !is_container_link(&it.name)).collect(),
         image_fs: file_system(&node.config.state_dir),
         fs,
         processes: processes
@@ -308,13 +320,18 @@ fn links(process: &str) -> Vec<InterfaceStats> {
 }
 
 pub(crate) fn file_system(folder: &Path) -> FsStats {
-    let Ok(FileSystem { bytes, inodes, .. }) = machine::file_system(folder) else {
+    let Ok(FileSystem { bytes, reserved, inodes, .. }) = machine::file_system(folder) else {
         return FsStats::default();
     };
 
     let number = |value: i64| u64::try_from(value).unwrap_or(0);
     let inodes = inodes.map_or((0, 0), |it| (number(it.capacity), number(it.available)));
-    FsStats { capacity: number(bytes.capacity), available: number(bytes.available), inodes }
+    FsStats {
+        capacity: number(bytes.capacity),
+        available: number(bytes.available),
+        reserved: number(reserved),
+        inodes,
+    }
 }
 
 /// A directory's disk usage; zero if it is gone.

@@ -120,7 +120,7 @@ fn of_driver(usage: &[VolumeUsage]) -> Option<Measurement> {
     let [capacity, available, bytes] = total_available_used(Unit::Bytes);
     let [total_inodes, free_inodes, inodes] = total_available_used(Unit::Inodes);
 
-    let fs = FsStats { capacity, available, inodes: (total_inodes, free_inodes) };
+    let fs = FsStats { capacity, available, reserved: 0, inodes: (total_inodes, free_inodes) };
     (!usage.is_empty()).then_some((fs, FsUsage { bytes, inodes }))
 }
 

@@ -65,6 +65,8 @@ pub struct NodeStats {
     pub fs: FsStats,
     /// The file system with images.
     pub image_fs: FsStats,
+    /// The bytes that images use on it.
+    pub image_bytes: u64,
     /// The maximum and the current number of processes.
     pub processes: (u64, u64),
     /// The Pods here.
@@ -159,6 +161,8 @@ pub struct FsStats {
     pub capacity: u64,
     /// The available bytes.
     pub available: u64,
+    /// The free bytes that only root may use. They are neither available nor used.
+    pub reserved: u64,
     /// Inodes, and how many are free.
     pub inodes: (u64, u64),
 }
@@ -218,10 +222,18 @@ impl FsStats {
     pub fn used(&self) -> FsUsage {
         let (inodes, free) = self.inodes;
         FsUsage {
-            bytes: self.capacity.saturating_sub(self.available),
+            bytes: self.capacity.saturating_sub(self.available).saturating_sub(self.reserved),
             inodes: inodes.saturating_sub(free),
         }
     }
+}
+
+/// Whether a link of the host carries the traffic of containers, which cAdvisor does not count for
+/// the node. A built-in Pod link is named `kn` and twelve characters of IDs.
+#[must_use]
+pub fn is_container_link(name: &str) -> bool {
+    let is_built_in = name.starts_with("kn") && name.len() == 14;
+    is_built_in || ["veth", "docker"].iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// CPU usage rates of cgroups, computed from earlier samples.
@@ -307,5 +319,11 @@ mod tests {
         let devices =
             ["/var/library", "/var/lib", "/var/lib/x"].map(|path| device_of(mounts, path));
         assert_eq!(devices, ["/dev/a", "/dev/c", "/dev/c"].map(Some));
+    }
+
+    #[test]
+    fn container_links_are_recognized_by_name() {
+        assert!(["kn12ab0123cdef", "veth1a2b", "docker0"].into_iter().all(is_container_link));
+        assert!(!["eth0", "enp3s0", "kn12abvx"].into_iter().any(is_container_link));
     }
 }

@@ -37,9 +37,10 @@ pub fn summary(node: &NodeStats, only_cpu_and_memory: bool) -> Value {
     if !only_cpu_and_memory {
         stats["network"] = network(&node.interfaces, &at);
         stats["fs"] = file_system(&node.fs, node.fs.used(), &at);
+        let images = FsUsage { bytes: node.image_bytes, ..node.image_fs.used() };
         stats["runtime"] = json!({
-            "imageFs": file_system(&node.image_fs, node.image_fs.used(), &at),
-            "containerFs": file_system(&node.image_fs, node.image_fs.used(), &at),
+            "imageFs": file_system(&node.image_fs, images, &at),
+            "containerFs": file_system(&node.image_fs, images, &at),
         });
         let (max_pids, running) = node.processes;
         stats["rlimit"] = json!({"time": at, "maxpid": max_pids, "curproc": running});
@@ -135,8 +136,10 @@ fn network(interfaces: &[InterfaceStats], at: &str) -> Value {
         json!({"name": it.name, "rxBytes": it.received.bytes, "rxErrors": it.received.errors,
             "txBytes": it.sent.bytes, "txErrors": it.sent.errors})
     };
-    // The first interface is the default one.
-    let mut stats = interfaces.first().map_or(json!({"name": ""}), link);
+
+    // As upstream, there is no default interface if none has this name.
+    let default = interfaces.iter().find(|it| it.name == "eth0");
+    let mut stats = default.map_or(json!({"name": ""}), link);
     stats["time"] = at.into();
     stats["interfaces"] = interfaces.iter().map(link).collect();
     stats
@@ -175,5 +178,22 @@ mod tests {
         let memory = &summary(&node, true)["node"]["memory"];
         let found = ["usageBytes", "workingSetBytes", "rssBytes"].map(|name| memory[name].as_u64());
         assert_eq!(found, [Some(6), Some(6), Some(5)]);
+    }
+
+    #[test]
+    fn used_bytes_exclude_reserved_blocks_and_image_fs_counts_only_images() {
+        let fs = FsStats { capacity: 100, available: 60, reserved: 5, inodes: (0, 0) };
+        let node = NodeStats { fs, image_fs: fs, image_bytes: 7, ..NodeStats::default() };
+
+        let stats = &summary(&node, false)["node"];
+        assert_eq!(stats["fs"]["usedBytes"], 35);
+        assert_eq!(stats["runtime"]["imageFs"]["usedBytes"], 7);
+    }
+
+    #[test]
+    fn default_interface_is_eth0() {
+        let link = |name: &str| InterfaceStats { name: name.into(), ..InterfaceStats::default() };
+        assert_eq!(network(&[link("dummy0"), link("eth0")], "")["name"], "eth0");
+        assert_eq!(network(&[link("dummy0")], "")["name"], "");
     }
 }
