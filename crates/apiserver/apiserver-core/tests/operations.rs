@@ -14,7 +14,7 @@ const GROUPS: [&str; 4] =
 #[test]
 fn openapi_operations_match_upstream() {
     let document = openapi_document(&Views::new(Schema::builtin()), "openapi/v2").unwrap();
-    let document = openapi_v2(&document);
+    let document = openapi_v2(document);
 
     let mut ours = BTreeSet::new();
     for (path, item) in document["paths"].as_object().unwrap() {

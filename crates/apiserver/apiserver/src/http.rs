@@ -36,7 +36,7 @@ use crate::nodes::{self, ForwardableParts};
 use crate::pretty;
 use crate::server::{Server, body_as_json, now};
 use crate::watch_stream::WatchStream;
-use crate::{multiplex, tunnel, websocket_token};
+use crate::{etag, multiplex, tunnel, websocket_token};
 
 /// The maximum size of a request body, as upstream's.
 const MAX_BODY: usize = 3 << 20;
@@ -221,12 +221,18 @@ async fn handle(
         pretty::indent(&mut response);
     }
 
+    let is_cacheable = path.starts_with("/openapi/");
+    let tag = if is_cacheable { etag::revalidate(&arrived.headers, &mut response) } else { None };
+
     let code = response.code;
     debug!(%method, path, code, peer = %peer.address, "request");
 
     let compress = gzip::is_accepted_by(&arrived.headers)
         && is_compressible(&response, &path, server.response_compression);
     let mut sent = send(&server, response, (&peer, arrived), (drain, encoding, compress)).await;
+    if let Some(tag) = tag {
+        etag::add_headers(sent.headers_mut(), tag);
+    }
     if must_close {
         sent.extensions_mut().insert(CloseConnection);
     }

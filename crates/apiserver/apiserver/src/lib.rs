@@ -15,6 +15,7 @@ mod bootstrap;
 mod credentials;
 mod encoding;
 mod encryption;
+mod etag;
 mod event_cache;
 mod flow_control;
 mod http;

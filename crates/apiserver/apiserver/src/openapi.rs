@@ -59,9 +59,9 @@ impl Documents {
     }
 }
 
-/// Builds a document on a temporary thread and copies it out. The build takes about 10 MB; a
-/// thread's own heap is returned to the system, while allocations mixed with other threads' would
-/// stay resident.
+/// Builds a document on a temporary thread and copies it out. The build takes several times the
+/// document's size; a thread's own heap is returned to the system, while allocations mixed with
+/// other threads' would stay resident.
 fn build_on_own_thread(views: &Views, path: &str) -> Option<Vec<u8>> {
     let built = thread::scope(|scope| scope.spawn(|| build_document(views, path)).join());
     built.expect("making a document does not panic").map(|packed| packed.as_slice().to_vec())
@@ -75,7 +75,7 @@ fn build_document(views: &Views, path: &str) -> Option<Vec<u8>> {
     drop(descriptions);
 
     if path.starts_with("openapi/v2") {
-        document = openapi_v2(&document);
+        document = openapi_v2(document);
         for text in views.aggregated_openapi() {
             let theirs = serde_json::from_slice(&text).expect("it was a tree");
             merge_document(&mut document, theirs);

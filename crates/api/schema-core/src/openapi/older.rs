@@ -6,18 +6,23 @@ use alloc::vec::Vec;
 
 use knarr_json_core::{Map, Str, Value, json};
 
-/// Converts the paths and components of an OpenAPI v3 document to v2.
-pub fn openapi_v2(document: &Value) -> Value {
-    let each = |path: &str, older: fn(&Value) -> Value| {
-        let entries = document.pointer(path).and_then(Value::as_object).into_iter().flatten();
-        entries.map(|(name, value)| (name.clone(), older(value))).collect::<Map>()
+/// Converts the paths and components of an OpenAPI v3 document to v2. Each entry is freed once it
+/// is converted, because a document with many CRDs is large.
+pub fn openapi_v2(mut document: Value) -> Value {
+    let mut convert = |path: &str, older: fn(&Value) -> Value| {
+        let mut entries = document.pointer_mut(path).map_or_else(|| json!({}), Value::take);
+        for entry in entries.as_object_mut().into_iter().flat_map(Map::values_mut) {
+            *entry = older(entry);
+        }
+        entries
     };
-    json!({
-        "swagger": "2.0",
-        "info": {"title": "Kubernetes", "version": "unversioned"},
-        "paths": each("/paths", path_item),
-        "definitions": each("/components/schemas", to_v2_schema),
-    })
+
+    // `json!` would copy the entries.
+    let mut v2 =
+        json!({"swagger": "2.0", "info": {"title": "Kubernetes", "version": "unversioned"}});
+    v2["paths"] = convert("/paths", path_item);
+    v2["definitions"] = convert("/components/schemas", to_v2_schema);
+    v2
 }
 
 fn path_item(item: &Value) -> Value {
