@@ -41,6 +41,7 @@ use crate::commands::dashboard::{self, DashboardFlags};
 use crate::commands::dns::{self, DnsRoleFlags};
 use crate::commands::down::{self, DownFlags};
 use crate::commands::encryption::{self, EncryptionFlags};
+use crate::commands::envtest::{self, EnvtestFlags};
 use crate::commands::gateway::{self, GatewayRoleFlags};
 use crate::commands::history::{self, TimelineFlags};
 use crate::commands::hollow::{self, HollowFlags};
@@ -142,6 +143,10 @@ pub(crate) enum Command {
     ///
     /// Hollow nodes report their Pods as Running but run no containers. Does not need root.
     Hollow(HollowFlags),
+    /// Create a directory for envtest's KUBEBUILDER_ASSETS, and print its path.
+    ///
+    /// It has links to this binary named etcd, kube-apiserver and kubectl.
+    Envtest(EnvtestFlags),
     /// Run the built-in kubectl.
     ///
     /// A link named `kubectl` does the same. `knarr kubectl --help` lists its commands.
@@ -230,13 +235,22 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
         return Ok(ExitCode::SUCCESS);
     }
 
+    let run_id = knarr_os::clock::now().as_nanosecond();
+    let envtest_args = knarr_config::envtest::complete(&args, environment(), run_id);
+    let is_envtest = envtest_args.is_some();
+    args = envtest_args.unwrap_or(args);
+
     node_components::resolve_kubelet(Cli::command, &mut args);
     let mut line = CommandLine::read(Cli::command, args, environment())?;
     upstream_flags::remove(Cli::command, &mut line)?;
     node_components::expand_config(Cli::command, &mut line)?;
 
     let caller = Caller::of_this_process();
-    let mut completed = Completed::of(Cli::command(), line.args, environment(), &caller)?;
+    let mut completed = if is_envtest && !line.args.iter().any(|arg| arg.starts_with("--config")) {
+        Completed { args: line.args, ..Completed::default() }
+    } else {
+        Completed::of(Cli::command(), line.args, environment(), &caller)?
+    };
     upstream_flags::remove_switched_off(Cli::command, &mut completed.args);
     let mut cli = parse(&completed);
     std::mem::take(&mut completed.selection).publish();
@@ -434,6 +448,7 @@ fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
         Command::Gateway(flags) => process::run(|shutdown| gateway::run(flags, shutdown)),
         Command::Etcd(flags) => process::run(|shutdown| etcd::run(flags, shutdown)),
         Command::Hollow(flags) => process::run(|shutdown| hollow::run(flags, shutdown)),
+        Command::Envtest(flags) => envtest::run(&flags),
         Command::Kubectl(flags) => kubectl::refuse(&flags),
         Command::Status(flags) => status::run(&flags),
         Command::Kubeconfig(flags) => kubeconfig::run(&flags),

@@ -10,6 +10,7 @@ pub(crate) mod dashboard;
 pub(crate) mod dns;
 pub(crate) mod down;
 pub(crate) mod encryption;
+pub(crate) mod envtest;
 pub(crate) mod etcd;
 pub(crate) mod gateway;
 pub(crate) mod history;

@@ -32,6 +32,7 @@ mod docs;
 mod dra;
 mod endpoints;
 mod entropy;
+mod envtest;
 mod etcd;
 mod etcd_ops;
 mod etcdctl;

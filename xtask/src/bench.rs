@@ -8,6 +8,7 @@ mod api;
 mod cluster;
 mod cni;
 mod containers;
+mod envtest;
 mod etcd;
 mod failover;
 mod group;
@@ -58,6 +59,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("policies", "a change among 10,000 network policies on 1,000 Pods", policies),
     ("network", "throughput between Pods: one node, a Service, two nodes", network::network),
     ("api", "what requests cost the API server, beside upstream's", requests::requests),
+    ("envtest", "start and stop of envtest's control plane, beside upstream's", envtest::envtest),
     ("kubectl", "get and apply, beside upstream's kubectl", kubectl::kubectl),
     ("history", "a timeline and an undo's preview behind 100,000 changes", history::history),
     ("authors", "the CPU of a write with its user recorded, and without", history::authors),

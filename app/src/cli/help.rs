@@ -46,6 +46,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "dns",
             "gateway",
             "hollow",
+            "envtest",
         ],
     ),
     ("Other", &["version", "completion", "man", "help"]),

@@ -7,7 +7,17 @@ use knarr_components::control_plane::{ControlPlane, report_ready};
 use knarr_config::pki::ExistingPkiFlags;
 use knarr_config::server::ServerFlags;
 use knarr_process::fatal::Fatal;
+use knarr_process::parse::parse_bool;
 use knarr_process::process::ShutdownSignal;
+
+/// The controllers of `--envtest-controllers`. The last two remove finalizers that admission adds,
+/// which would block deletion.
+const ENVTEST_CONTROLLERS: &[&str] = &[
+    "garbage-collector-controller",
+    "namespace-controller",
+    "persistentvolume-protection-controller",
+    "persistentvolumeclaim-protection-controller",
+];
 
 /// Flags of `knarr kube-apiserver`.
 #[derive(Clone, Debug, Args)]
@@ -16,6 +26,10 @@ pub(crate) struct ApiServerFlags {
     pub(crate) server: ServerFlags,
     #[command(flatten)]
     existing: ExistingPkiFlags,
+    /// Also run garbage collection and namespace deletion, without leader election.
+    #[arg(long, value_name = "BOOL", value_parser = parse_bool, help_heading = "Testing")]
+    #[arg(num_args = 0..=1, default_missing_value = "true")]
+    envtest_controllers: Option<bool>,
 }
 
 /// Runs the store, the API server, and the controllers that are part of upstream's API server.
@@ -36,6 +50,7 @@ pub(crate) async fn run(flags: ApiServerFlags, shutdown: ShutdownSignal) -> Resu
     plane.start_host_tasks(tasks, &shutdown);
     plane.start_api_controllers(
         flags.server.controllers.config(flags.server.features()),
+        if flags.envtest_controllers == Some(true) { ENVTEST_CONTROLLERS } else { &[] },
         shutdown.clone(),
     );
 

@@ -52,7 +52,9 @@ impl Server {
     }
 
     fn health_page(&self, path: &str) -> Response {
-        let is_healthy = !path.starts_with("readyz") || self.is_ready();
+        // As upstream. envtest starts its tests when `/healthz` succeeds.
+        let needs_bootstrap = path == "healthz" || path.starts_with("readyz");
+        let is_healthy = !needs_bootstrap || self.is_ready();
         health_checked(path, is_healthy);
         if is_healthy {
             Response::text(200, "ok")

@@ -225,9 +225,16 @@ impl ControlPlane {
         });
     }
 
-    /// Starts the controllers that upstream's controller manager leaves to the API server.
-    pub fn start_api_controllers(&mut self, config: Config, shutdown: ShutdownSignal) {
-        let manager = controller_manager::of_api_server(client_of(self.server.clone()), config);
+    /// Starts the controllers that upstream's controller manager leaves to the API server, and
+    /// those named in `extra`.
+    pub fn start_api_controllers(
+        &mut self,
+        config: Config,
+        extra: &[&str],
+        shutdown: ShutdownSignal,
+    ) {
+        let manager =
+            controller_manager::of_api_server(client_of(self.server.clone()), config, extra);
         self.tasks.spawn(knarr_controller_manager::run(manager, shutdown));
     }
 

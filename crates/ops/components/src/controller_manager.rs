@@ -101,11 +101,13 @@ pub(crate) fn in_process(
 }
 
 /// The controllers that are part of upstream's API server. As there, each server runs them, with
-/// its own privileges.
-pub(crate) fn of_api_server(client: Client, config: Config) -> ControllerManager {
+/// its own privileges. `extra` names further ones.
+pub(crate) fn of_api_server(client: Client, config: Config, extra: &[&str]) -> ControllerManager {
     let config = self::config("", &[], config);
     let mut controllers = knarr_controllers_core::enabled_controllers(&config);
-    controllers.retain(|controller| Origin::of(controller.name) == Origin::ApiServer);
+    controllers.retain(|controller| {
+        Origin::of(controller.name) == Origin::ApiServer || extra.contains(&controller.name)
+    });
 
     ControllerManager {
         controllers,

@@ -17,6 +17,7 @@ pub mod control_plane;
 pub mod controller_manager;
 pub mod credential_providers;
 pub mod dns;
+pub mod envtest;
 pub mod etcd;
 pub mod feature_gates;
 pub mod gateway;

@@ -42,7 +42,8 @@ const COMPONENTS: [&str; 5] =
     ["kube-controller-manager", "kube-scheduler", "kube-proxy", "dns", "gateway"];
 /// Commands that are needed to deal with a broken configuration. They only warn of its errors,
 /// unless those could send them to the wrong cluster.
-const TOLERANT: [&str; 10] = [
+const TOLERANT: [&str; 11] = [
+    "envtest",
     "down",
     "status",
     "why",
