@@ -16,6 +16,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_api_core::json::elements;
 use knarr_json_core::{Value, json};
 use knarr_network_api_core::ip_pool::{IP_POOLS, IpPool};
 use knarr_reconcile_core::{

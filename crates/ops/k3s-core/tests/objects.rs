@@ -313,3 +313,14 @@ a: {kind: StorageClass, provisioner: rancher.io/local-path,
     assert_lines(&adapt(&mut objects).unsupported, &expected);
     assert_eq!(objects["a"]["parameters"], json!({}));
 }
+
+#[test]
+fn metrics_reader_role_is_kept_for_its_bindings() {
+    let mut objects = parse(
+        "
+'/registry/clusterroles/system:aggregated-metrics-reader':
+  {kind: ClusterRole, metadata: {annotations: {PACKAGED aggregated-metrics-reader}}}",
+    );
+    adapt(&mut objects);
+    assert_eq!(objects.len(), 1);
+}
