@@ -61,6 +61,34 @@ pub struct WebhookRequest {
     pub timeout: Duration,
     /// The request body.
     pub body: Bytes,
+    /// `None` for a conversion webhook.
+    pub admission: Option<AdmissionCall>,
+}
+
+/// Describes the call of an admission webhook for its latency metric.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AdmissionCall {
+    /// The webhook's name.
+    pub name: String,
+    /// `CREATE`, `UPDATE`, `DELETE` or `CONNECT`.
+    pub operation: String,
+    /// Upstream's `type` label: `admit` or `validating`.
+    pub step: &'static str,
+    /// Whether the failure policy is `Ignore`.
+    pub fails_open: bool,
+}
+
+impl AdmissionCall {
+    /// The labels `name`, `operation`, `rejected` and `type`. A failed call has no response.
+    pub fn labels(&self, response: Option<&WebhookResponse>) -> [&str; 4] {
+        let review = response.and_then(|response| read(response).ok()).unwrap_or_default();
+        let verdict = &review["response"];
+        let is_allowed =
+            if verdict.is_object() { verdict["allowed"] == true } else { self.fails_open };
+
+        let rejected = if is_allowed { "false" } else { "true" };
+        [&self.name, &self.operation, rejected, self.step]
+    }
 }
 
 /// A webhook's HTTP response.
@@ -109,7 +137,14 @@ impl WebhookClientConfig {
         let ca_bundle = if ca_bundle.trim_ascii().is_empty() { Vec::new() } else { ca_bundle };
 
         let body = body.to_string().into();
-        Ok(WebhookRequest { address, url, ca_bundle: ca_bundle.into(), timeout, body })
+        Ok(WebhookRequest {
+            address,
+            url,
+            ca_bundle: ca_bundle.into(),
+            timeout,
+            body,
+            admission: None,
+        })
     }
 }
 
@@ -202,5 +237,24 @@ mod tests {
         assert_eq!(host_of("https://a.example:8443"), "a.example:8443");
         assert_eq!(host_of("https://[::1]/x"), "[::1]:443");
         assert_eq!(host_of("https://[::1]:9443/x"), "[::1]:9443");
+    }
+
+    #[test]
+    fn call_counts_as_rejected_if_it_is_denied_or_fails_closed() {
+        for (code, body, fails_open, rejected) in [
+            (200, r#"{"response": {"allowed": true}}"#, false, "false"),
+            (200, r#"{"response": {}}"#, true, "true"),
+            (500, "", true, "false"),
+            (500, "", false, "true"),
+        ] {
+            let call = AdmissionCall {
+                name: "a".into(),
+                operation: "CREATE".into(),
+                step: "admit",
+                fails_open,
+            };
+            let response = WebhookResponse { code, body: body.into() };
+            assert_eq!(call.labels(Some(&response)), ["a", "CREATE", rejected, "admit"]);
+        }
     }
 }

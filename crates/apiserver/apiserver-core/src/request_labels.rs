@@ -52,6 +52,11 @@ impl RequestLabels {
         Self { verb: self.verb, ..Self::default() }
     }
 
+    /// Whether the request is for a deprecated API.
+    pub fn is_deprecated(&self) -> bool {
+        self.kind.as_ref().is_some_and(|kind| kind.definition.deprecation_warning.is_some())
+    }
+
     /// The values of component, verb, group, version, resource, subresource, scope and dry_run.
     pub fn values(&self) -> [&str; 8] {
         let names = self.kind.as_ref().map(|kind| [&*kind.group, &*kind.version, &*kind.plural]);

@@ -95,6 +95,17 @@ impl WatchSpec {
         &self.kind
     }
 
+    /// The `scope` label in metrics.
+    pub fn scope(&self) -> &'static str {
+        if !self.filter.name().is_empty() {
+            "resource"
+        } else if self.range.start == self.kind.prefix().as_bytes() {
+            "cluster"
+        } else {
+            "namespace"
+        }
+    }
+
     /// The node, if this watch of several keys selects by `spec.nodeName`.
     pub fn node(&self) -> Option<&str> {
         self.filter.node(&self.kind).filter(|_| self.range.end != RangeEnd::Single)

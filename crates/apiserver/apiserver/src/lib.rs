@@ -21,6 +21,7 @@ mod flow_control;
 mod http;
 mod identity_lease;
 mod in_process;
+mod inflight;
 mod metrics;
 mod multiplex;
 mod node_watch;

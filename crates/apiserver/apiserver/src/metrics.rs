@@ -6,13 +6,16 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use knarr_api_core::Catalog;
-use knarr_apiserver_core::{Body, Response};
+use knarr_apiserver_core::{Body, Method, Response};
 use knarr_gostd_core::hex;
-use knarr_metrics::{Metric, Page, apiserver, component_page, count, observe, replication, retain};
+use knarr_metrics::{
+    Metric, Page, apiserver, component_page, count, observe, replication, retain, set,
+};
 use knarr_mvcc_core::KeyRange;
 use knarr_store::Store;
 
 use crate::authentication::ConfigHashes;
+use crate::inflight::{self, Executing};
 use crate::server::Server;
 
 /// The `hash` label under which a server reports a configuration file that it uses.
@@ -28,6 +31,7 @@ impl Server {
         let catalog = self.views().catalog.clone();
         write_object_counts(self.store(), &catalog, &mut page);
         forget_deleted_resources(&catalog);
+        inflight::write_metrics(&catalog, &mut page);
         self.write_config_hashes(&mut page);
         self.flow_control.write_metrics(&self.views().flow, &mut page);
         let events = self.audit_counts.events.load(Ordering::Relaxed);
@@ -58,6 +62,8 @@ impl Server {
 
 pub(crate) struct RequestTimer {
     began: Instant,
+    method: Method,
+    executing: Option<Executing>,
     /// Time in webhooks and flow control queues, which the SLI excludes.
     excluded: Duration,
     /// Whether flow control rejected the request.
@@ -65,8 +71,22 @@ pub(crate) struct RequestTimer {
 }
 
 impl RequestTimer {
-    pub(crate) fn start() -> Self {
-        Self { began: Instant::now(), excluded: Duration::ZERO, is_rejected: false }
+    pub(crate) fn start(method: Method) -> Self {
+        Self {
+            began: Instant::now(),
+            method,
+            executing: None,
+            excluded: Duration::ZERO,
+            is_rejected: false,
+        }
+    }
+
+    /// Ends the wait for flow control.
+    pub(crate) fn leave_queue(&mut self, entered: Instant) {
+        self.exclude_since(entered);
+        if !self.is_rejected && self.executing.is_none() {
+            self.executing = Some(Executing::begin(self.method));
+        }
     }
 
     pub(crate) fn exclude_since(&mut self, began: Instant) {
@@ -88,6 +108,17 @@ impl RequestTimer {
                 &without_dry_run,
                 sli_seconds,
             );
+        }
+
+        let [_, verb, group, version, resource, subresource, ..] = labels;
+        if let ("GET" | "LIST", Body::Chunks(chunks)) = (verb, &response.body) {
+            let bytes: usize = chunks.iter().map(|chunk| chunk.len()).sum();
+            observe(apiserver::apiserver_response_sizes, &without_dry_run, bytes as f64);
+        }
+        if response.labels.is_deprecated() {
+            // None of them has a release in which it will be removed.
+            let labels = [group, version, resource, subresource, ""];
+            set(apiserver::apiserver_requested_deprecated_apis, &labels, 1.0);
         }
 
         if self.is_rejected || status == http::StatusCode::GATEWAY_TIMEOUT {
@@ -143,6 +174,7 @@ fn forget_deleted_resources(catalog: &Catalog) {
         apiserver::apiserver_request_duration_seconds,
         apiserver::apiserver_request_sli_duration_seconds,
         apiserver::apiserver_request_terminations_total,
+        apiserver::apiserver_response_sizes,
     ] {
         retain(metric, is_served);
     }
@@ -162,10 +194,41 @@ fn write_store_gauges(store: &Store, page: &mut Page) {
         page.sample(metric, &[], value);
     }
 
+    // An external etcd exports its own.
+    let is_external = store.is_shared() && store.group().is_none();
+    if !is_external {
+        let size = weights.live + weights.history;
+        page.sample(apiserver::apiserver_storage_size_bytes, &["etcd-0"], size);
+        store.write_etcd_metrics(page);
+    }
+
     if let Some(millis) = store.group().and_then(|group| group.borrow().behind_since(store.now())) {
         page.sample(replication::knarr_group_lag_seconds, &[], millis as f64 / 1000.0);
     }
     for (metric, value) in store.group_gauges() {
         page.sample(metric, &[], value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn page_has_stable_request_metrics_and_those_of_the_store() {
+        let server = crate::test_server::start(&[]).await;
+        server.send(Method::Get, "/api/v1/endpoints".into(), &knarr_json_core::Value::Null).await;
+
+        let page = server.metrics_page();
+        for series in [
+            r#"apiserver_requested_deprecated_apis{group="",version="v1",resource="endpoints""#,
+            r#"apiserver_response_sizes_count{component="apiserver",verb="LIST""#,
+            r#"apiserver_current_inflight_requests{request_kind="readOnly"}"#,
+            "apiserver_storage_size_bytes{",
+            "etcd_disk_wal_fsync_duration_seconds_count ",
+            "etcd_server_has_leader 1",
+        ] {
+            assert!(page.lines().any(|line| line.starts_with(series)), "{series}");
+        }
     }
 }

@@ -386,7 +386,7 @@ impl Server {
         batch: &mut Batch,
     ) -> Response {
         let trail = request.audit.clone();
-        let mut timer = RequestTimer::start();
+        let mut timer = RequestTimer::start(request.method);
         let answer = guarded(self.dispatch(request, body, &mut timer, batch)).await;
 
         trail.responded(answer.as_ref().map_or(500, |response| response.code));
@@ -472,7 +472,7 @@ impl Server {
         stored: Vec<KeyValue>,
     ) -> Result<Vec<KeyValue>, Status> {
         let no_body = async { Err(Status::internal("the request has no body")) };
-        let timer = &mut RequestTimer::start();
+        let timer = &mut RequestTimer::start(Method::Get);
         let batch = &mut Batch::default();
         let answer =
             self.drive_call(Call::served(kind, stored), no_body, false, timer, batch).await;
@@ -516,7 +516,7 @@ impl Server {
                 Step::Ask(Ask::Seat(flow, cost)) => {
                     let began = Instant::now();
                     timer.is_rejected = !batch.seat(self, flow, &cost).await;
-                    timer.exclude_since(began);
+                    timer.leave_queue(began);
                     batch.enter(is_remote).await;
                     Answer::Seat(if timer.is_rejected { Err(()) } else { Ok(()) })
                 }

@@ -19,6 +19,7 @@ use crate::audit::Open;
 use crate::encoding::Encoding;
 use crate::flow_control::CountedWatch;
 use crate::http::FRAME;
+use crate::inflight::LongRunning;
 use crate::node_watch::NodeWatch;
 use crate::projected_watch::ProjectedWatch;
 use crate::run_queues::Level;
@@ -103,6 +104,7 @@ pub struct Watcher {
     /// The run queues of the watch's priority level, if it writes to a connection.
     level: Option<Arc<Level>>,
     _open: Open,
+    _long_running: LongRunning,
     _counted: Option<CountedWatch>,
 }
 
@@ -114,6 +116,7 @@ impl Watcher {
         let bookmark = now + BOOKMARK_EVERY;
 
         let _open = Open(server.clone(), spec.audit.clone());
+        let _long_running = LongRunning::begin(&spec);
         let _counted = spec.place().map(|place| server.flow_control.count_watch(place));
 
         Self {
@@ -126,6 +129,7 @@ impl Watcher {
             bookmark,
             level: None,
             _open,
+            _long_running,
             _counted,
         }
     }

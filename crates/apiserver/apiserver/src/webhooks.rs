@@ -5,7 +5,7 @@ use std::error::Error;
 use std::fmt::Display;
 use std::io;
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
@@ -19,6 +19,7 @@ use knarr_apiserver_core::{WebhookRequest, WebhookResponse};
 use knarr_client::{Session, http_options};
 use knarr_http_client::{Connector, Options, Pool, read_body, root_cause};
 use knarr_kubeconfig::Kubeconfig;
+use knarr_metrics::{apiserver, observe};
 use knarr_pki::{PkiError, Trust};
 use rustls::pki_types::ServerName;
 
@@ -45,13 +46,22 @@ impl Webhooks {
         join_all(requests.into_iter().map(|request| self.post(request).map_err(IoError))).await
     }
 
-    async fn post(&self, request: WebhookRequest) -> Result<WebhookResponse, String> {
+    async fn post(&self, mut request: WebhookRequest) -> Result<WebhookResponse, String> {
         let timeout = request.timeout;
         let address = request.address.clone();
-        match tokio::time::timeout(timeout, self.exchange(request)).await {
+        let admission = request.admission.take();
+
+        let began = Instant::now();
+        let result = match tokio::time::timeout(timeout, self.exchange(request)).await {
             Ok(answer) => answer.map_err(|error| reason(&*error, &address)),
             Err(_) => Err("context deadline exceeded".to_owned()),
+        };
+
+        if let Some(call) = admission {
+            let metric = apiserver::apiserver_admission_webhook_admission_duration_seconds;
+            observe(metric, &call.labels(result.as_ref().ok()), began.elapsed().as_secs_f64());
         }
+        result
     }
 
     async fn exchange(&self, request: WebhookRequest) -> Result<WebhookResponse, Failure> {

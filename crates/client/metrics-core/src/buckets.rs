@@ -1,4 +1,4 @@
-//! Upstream's histogram buckets, in seconds. Alerts and recording rules name their bounds.
+//! Upstream's histogram buckets, most in seconds. Alerts and recording rules name their bounds.
 
 pub(crate) const DEFAULT: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1., 2.5, 5., 10.];
 pub(crate) const REQUEST: &[f64] = &[
@@ -36,6 +36,14 @@ pub(crate) const NETWORK_PROGRAMMING: &[f64] =
 pub(crate) const MILLISECONDS: &[f64] = &exponential::<15>(0.001, 2.);
 pub(crate) const POD_SCHEDULING: &[f64] = &exponential::<20>(0.01, 2.);
 pub(crate) const RUNTIME: &[f64] = &exponential::<14>(0.005, 2.5);
+pub(crate) const WEBHOOK: &[f64] = &[0.005, 0.025, 0.1, 0.5, 1., 2.5, 10., 25.];
+pub(crate) const RESPONSE_BYTES: &[f64] = &exponential::<7>(1000., 10.);
+pub(crate) const ATTEMPTS: &[f64] = &exponential::<5>(1., 2.);
+pub(crate) const VICTIMS: &[f64] = &exponential::<7>(1., 2.);
+pub(crate) const DNS: &[f64] = &exponential::<16>(0.000_25, 2.);
+/// CoreDNS has 8291, not 8191.
+pub(crate) const DNS_BYTES: &[f64] =
+    &[0., 100., 200., 300., 400., 511., 1023., 2047., 4095., 8291., 16e3, 32e3, 48e3, 64e3];
 
 const fn exponential<const N: usize>(first: f64, factor: f64) -> [f64; N] {
     let mut bounds = [first; N];

@@ -133,6 +133,9 @@ catalog! {
             "Whether an APIService with a Service is unavailable.";
         Counter aggregator_unavailable_apiservice_total(&["name", "reason"])
             "Times that an APIService became unavailable.";
+        Histogram apiserver_admission_webhook_admission_duration_seconds
+            (&["name", "operation", "rejected", "type"]) [WEBHOOK]
+            "Latency of calls to admission webhooks.";
         Counter apiserver_audit_error_total(&["plugin"]) "Audit events lost, by backend.";
         Counter apiserver_audit_event_total "Audit events generated.";
         Gauge apiserver_authentication_config_controller_last_config_info
@@ -146,6 +149,8 @@ catalog! {
             "1 for the SHA-256 of the encryption configuration in use.";
         Histogram apiserver_client_certificate_expiration_seconds [EXPIRATION]
             "Remaining lifetime of the client certificates of requests.";
+        Gauge apiserver_current_inflight_requests(&["request_kind"])
+            "The most requests that executed at once in the last second.";
         Gauge apiserver_flowcontrol_current_executing_requests(FLOW)
             "Requests currently executing.";
         Gauge apiserver_flowcontrol_current_executing_seats(FLOW)
@@ -158,6 +163,7 @@ catalog! {
             "Concurrency limit of a priority level, before borrowing and lending.";
         Counter apiserver_flowcontrol_rejected_requests_total(REJECTION)
             "Requests rejected by API priority and fairness.";
+        Gauge apiserver_longrunning_requests(REQUEST_SLI) "Open watches.";
         Histogram apiserver_request_duration_seconds(REQUEST) [REQUEST]
             "Time until the response is ready, except for watches and proxied requests.";
         Histogram apiserver_request_sli_duration_seconds(REQUEST_SLI) [REQUEST_SLI]
@@ -166,9 +172,16 @@ catalog! {
             "Requests that the server ended because of overload or a timeout.";
         Counter apiserver_request_total(REQUEST_CODE)
             "Requests, by verb, resource and status code.";
+        Gauge apiserver_requested_deprecated_apis
+            (&["group", "version", "resource", "subresource", "removed_release"])
+            "1 for each deprecated API that has been requested.";
         Gauge apiserver_resource_objects(&["group", "resource"]) "Stored objects, by resource.";
         Gauge apiserver_storage_objects(&["resource"])
             "The same under its earlier name, with the group in the resource.";
+        Histogram apiserver_response_sizes(REQUEST_SLI) [RESPONSE_BYTES]
+            "Size of the responses to reads in bytes, as uncompressed JSON.";
+        Gauge apiserver_storage_size_bytes(&["storage_cluster_id"])
+            "Memory used by live data and history. Absent with an external etcd.";
         Counter knarr_backup_failures_total "Scheduled backups that failed.";
         Gauge knarr_backup_last_success_timestamp_seconds
             "Time of the last good scheduled backup, in seconds since the Unix epoch; 0 if none.";
@@ -198,6 +211,18 @@ catalog! {
     mod data_plane "Data plane"
         "`/metrics` of the kubelet."
     {
+        Gauge coredns_cache_entries(&["type"]) "Cached answers of upstream DNS servers.";
+        Counter coredns_cache_hits_total(&["type"]) "Forwarded queries that the cache answered.";
+        Counter coredns_cache_misses_total "Forwarded queries that the cache could not answer.";
+        Histogram coredns_dns_request_duration_seconds(&["zone"]) [DNS]
+            "Time to answer a DNS query.";
+        Histogram coredns_dns_request_size_bytes(&["zone", "proto"]) [DNS_BYTES]
+            "Size of DNS queries.";
+        Counter coredns_dns_requests_total(&["zone", "proto", "family", "type"])
+            "Well-formed DNS queries that were answered. The zone is always `.`.";
+        Histogram coredns_dns_response_size_bytes(&["zone", "proto"]) [DNS_BYTES]
+            "Size of DNS responses.";
+        Counter coredns_dns_responses_total(&["zone", "rcode"]) "DNS responses, by response code.";
         Counter knarr_data_plane_pool_rejections_total(&["pool", "reason"])
             "Queries and connections that DNS or a published port refused, because a pool was \
              full, or a client or upstream had its share.";
@@ -205,7 +230,8 @@ catalog! {
 
     mod etcd "etcd API"
         "`/metrics` on the [etcd API](etcd.md#health-and-metrics)'s client and metrics URLs. \
-         Members of a Raft group omit the metrics marked as standalone."
+         Members of a Raft group omit the metrics marked as standalone. An API server with the \
+         built-in store also exports those about the disk, MVCC, leases and Raft."
     {
         Gauge etcd_cluster_version(&["cluster_version"])
             "Always 1; the label is the cluster version.";
@@ -309,8 +335,12 @@ catalog! {
         "`/metrics` on port 10259 of the leader."
     {
         Gauge scheduler_pending_pods(&["queue"]) "Number of pending Pods, by queue.";
+        Histogram scheduler_pod_scheduling_attempts [ATTEMPTS] "Attempts until a Pod was bound.";
         Histogram scheduler_pod_scheduling_sli_duration_seconds(&["attempts"]) [POD_SCHEDULING]
             "Time from a Pod's first scheduling attempt until it was bound.";
+        Counter scheduler_preemption_attempts_total
+            "Attempts that found no node, after which preemption is considered.";
+        Histogram scheduler_preemption_victims [VICTIMS] "Pods selected for one preemption.";
         Counter scheduler_schedule_attempts_total(&["profile", "result"])
             "Attempts to schedule Pods, by result.";
         Histogram scheduler_scheduling_algorithm_duration_seconds [MILLISECONDS]

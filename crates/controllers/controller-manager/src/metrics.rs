@@ -98,6 +98,7 @@ impl QueueTimer {
 
 /// Makes the default profile's counters exist before their first event.
 pub(crate) fn declare_attempts() {
+    add(scheduler::scheduler_preemption_attempts_total, &[], 0);
     for result in ["scheduled", "unschedulable", "error"] {
         add(scheduler::scheduler_schedule_attempts_total, &[DEFAULT_SCHEDULER, result], 0);
     }
@@ -115,6 +116,9 @@ pub(crate) fn record_intervals(source: &mut Scheduler) {
                 let labels = [&*profile, result];
                 count(scheduler::scheduler_schedule_attempts_total, &labels);
                 observe(scheduler::scheduler_scheduling_attempt_duration_seconds, &labels, seconds);
+                if result == "unschedulable" {
+                    count(scheduler::scheduler_preemption_attempts_total, &[]);
+                }
             }
             Interval::Pod(attempts) => {
                 let label = match attempts {
@@ -123,6 +127,10 @@ pub(crate) fn record_intervals(source: &mut Scheduler) {
                 };
                 let metric = scheduler::scheduler_pod_scheduling_sli_duration_seconds;
                 observe(metric, &[&label], seconds);
+                observe(scheduler::scheduler_pod_scheduling_attempts, &[], attempts.into());
+            }
+            Interval::Preemption(victims) => {
+                observe(scheduler::scheduler_preemption_victims, &[], victims as f64);
             }
         }
     }

@@ -647,6 +647,8 @@ impl Scheduler {
     /// Evicts the victims and nominates their node, whose name it returns. The nomination keeps
     /// Pods of lower priority from taking the room.
     fn preempt(&mut self, pod: &QueuedPodInfo, candidate: &Candidate, now: Timestamp) -> String {
+        self.intervals.push((Interval::Preemption(candidate.victims.len()), pod.began.1));
+
         let node = self.cache.node(candidate.node).node.name.to_string();
         for key in &candidate.victims {
             let message = format!("Preempted by pod {} on node {node}", pod.uid);

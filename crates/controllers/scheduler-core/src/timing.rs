@@ -17,6 +17,8 @@ pub enum Interval {
     Attempt(String, &'static str),
     /// All attempts of a Pod that is now bound, with their number.
     Pod(u32),
+    /// The search for Pods to preempt, with the number of victims.
+    Preemption(usize),
 }
 
 impl Scheduler {

@@ -115,7 +115,9 @@ impl<'a> Session<'a> {
         }
 
         let proxy_page = proxy_page.await.unwrap_or_default();
-        knarr_metrics::recorded(knarr_metrics::data_plane::ALL) + &proxy_page
+        knarr_metrics::recorded(knarr_metrics::data_plane::ALL)
+            + &knarr_dns::metrics_page()
+            + &proxy_page
     }
 
     fn unlink(&self) {

@@ -3,19 +3,20 @@
 
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use knarr_dns_core::custom::{self, Action, Decision, Question, Rcode};
 use knarr_dns_core::{
-    Code, HostName, LookupResult, Malformed, NodeName, Query, Record, Reply, address_reply,
-    addresses_in, host_reply, kind, renamed,
+    Code, HostName, LookupResult, NodeName, Query, Record, Reply, address_reply, addresses_in,
+    host_reply, kind, renamed,
 };
 use knarr_pool::Pool;
 use tokio::time::timeout;
 
 use crate::forward::{Forwarder, Servers};
+use crate::metrics::{self, Sample};
 use crate::{ClusterState, LookupLog};
 
 /// The maximum length of a chain of CNAMEs and rewrites.
@@ -29,15 +30,6 @@ const ALIAS_TTL: u32 = 30;
 /// The size limit of a response that is read again here, and not sent.
 const UNLIMITED: usize = 65_535;
 
-/// Query counters.
-#[derive(Debug, Default)]
-pub struct Counters {
-    /// All queries.
-    pub requests: AtomicU64,
-    /// Forwarded queries.
-    pub forwarded: AtomicU64,
-}
-
 /// Answers DNS queries.
 pub struct Answerer {
     cluster: Arc<RwLock<ClusterState>>,
@@ -46,8 +38,6 @@ pub struct Answerer {
     pub(crate) waiting: Pool<IpAddr>,
     pub(crate) connections: Pool<IpAddr>,
     pub(crate) lookups: Arc<LookupLog>,
-    /// For metrics.
-    pub counters: Counters,
 }
 
 /// The result of looking up a query in the zone.
@@ -88,7 +78,6 @@ impl Answerer {
                 MAX_WAITING,
             ),
             lookups: Arc::default(),
-            counters: Counters::default(),
         }
     }
 
@@ -96,15 +85,16 @@ impl Answerer {
         read(&self.cluster.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Answers a message; `limit` is the response size in bytes if the client advertises none.
-    /// `None` means no response.
+    /// Answers a message from TCP; `limit` is the response size in bytes if the client advertises
+    /// none. `None` means no response.
     pub async fn answer(
         &self,
         message: &[u8],
         client: IpAddr,
         limit: Option<usize>,
     ) -> Option<Vec<u8>> {
-        let query = match self.read(message) {
+        let began = Instant::now();
+        let query = match Query::parse(message) {
             Ok(query) => query,
             Err(malformed) => return Reply::refusal(message, malformed),
         };
@@ -112,7 +102,10 @@ impl Answerer {
         let limit = limit.unwrap_or(query.udp_limit);
         let first_step = self.begin_answer(&query, client, limit);
         let reply = self.finish(&query, first_step, Origin::new(client), limit).await;
+
         self.record(&query, client, &reply);
+        let sample = Sample::new(&query, message.len(), client, &reply);
+        metrics::record("tcp", &[sample], began.elapsed());
         Some(reply)
     }
 
@@ -130,11 +123,6 @@ impl Answerer {
             }
             _ => {}
         }
-    }
-
-    pub(crate) fn read(&self, message: &[u8]) -> Result<Query, Malformed> {
-        self.counters.requests.fetch_add(1, Ordering::Relaxed);
-        Query::parse(message)
     }
 
     /// Answers a query as far as possible without forwarding.
@@ -162,9 +150,7 @@ impl Answerer {
             return None;
         }
 
-        let reply = self.forwarder.cached(query, servers)?;
-        self.counters.forwarded.fetch_add(1, Ordering::Relaxed);
-        Some(reply)
+        self.forwarder.cached(query, servers)
     }
 
     /// Looks a query up in the cluster zone.
@@ -323,18 +309,13 @@ impl Answerer {
         let name = || NodeName::of(&query.name, &self.forwarder.resolvers.search());
         let is_unknown = |reply: &Vec<u8>| reply[3] & 15 == Code::NxDomain as u8;
         match (!node.is_empty()).then(name).flatten() {
-            None => self.ask_upstream(query, servers).await,
+            None => self.forwarder.ask_servers(query, servers).await,
             Some(NodeName::Local) => Some(address_reply(query, &node)),
-            Some(NodeName::Fallback) => match self.ask_upstream(query, servers).await? {
+            Some(NodeName::Fallback) => match self.forwarder.ask_servers(query, servers).await? {
                 reply if is_unknown(&reply) => Some(address_reply(query, &node)),
                 reply => Some(reply),
             },
         }
-    }
-
-    async fn ask_upstream(&self, query: &Query, servers: Servers) -> Option<Vec<u8>> {
-        self.counters.forwarded.fetch_add(1, Ordering::Relaxed);
-        self.forwarder.ask_servers(query, servers).await
     }
 
     /// Resolves a further name. `None` is a failure, and `Some(None)` is NXDOMAIN.

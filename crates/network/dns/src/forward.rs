@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use knarr_dns_core::custom::Upstream;
 use knarr_dns_core::{Query, least_ttl, set_ttls};
+use knarr_metrics::{count, data_plane, set};
 use knarr_os::sync::lock;
 use knarr_pki::{PkiError, Trust, client_config};
 use tokio::sync::OnceCell;
@@ -85,6 +86,8 @@ struct Cache {
     answers: HashMap<QuestionKey, Cached>,
     /// The cached keys, oldest first.
     order: VecDeque<QuestionKey>,
+    /// How many of the answers are negative.
+    denials: usize,
 }
 
 impl Cache {
@@ -106,8 +109,10 @@ impl Cache {
     }
 
     fn put(&mut self, key: QuestionKey, mut answer: Cached) {
+        self.denials += usize::from(is_denial(&answer.message));
         match self.answers.get_mut(&key) {
             Some(old) => {
+                self.denials -= usize::from(is_denial(&old.message));
                 answer.frequency = old.frequency;
                 *old = answer;
             }
@@ -119,8 +124,14 @@ impl Cache {
 
         while self.order.len() > MAX_CACHED {
             let oldest = self.order.pop_front();
-            oldest.map(|oldest| self.answers.remove(&oldest));
+            if let Some(evicted) = oldest.and_then(|oldest| self.answers.remove(&oldest)) {
+                self.denials -= usize::from(is_denial(&evicted.message));
+            }
         }
+
+        let successes = self.answers.len().saturating_sub(self.denials);
+        set(data_plane::coredns_cache_entries, &["success"], successes as f64);
+        set(data_plane::coredns_cache_entries, &["denial"], self.denials as f64);
     }
 }
 
@@ -131,6 +142,11 @@ fn question_key(query: &Query, servers: Servers) -> QuestionKey {
 
 fn seconds(now: Instant, since: Instant) -> u32 {
     u32::try_from(now.duration_since(since).as_secs()).unwrap_or(u32::MAX)
+}
+
+/// Whether a response has no answer records: its ANCOUNT is 0.
+fn is_denial(message: &[u8]) -> bool {
+    matches!(message.get(6..8), Some([0, 0]))
 }
 
 fn is_failure(message: &[u8]) -> bool {
@@ -172,6 +188,7 @@ impl Forwarder {
             return Some(reply);
         }
 
+        count(data_plane::coredns_cache_misses_total, &[]);
         let found = self.ask_once(query, &question_key(query, servers)).await;
         found.map(|message| query.adopt(&message))
     }
@@ -180,6 +197,8 @@ impl Forwarder {
     pub(crate) fn cached(self: &Arc<Self>, query: &Query, servers: Servers) -> Option<Vec<u8>> {
         let key = question_key(query, servers);
         let Known { message, age, is_due } = lock(&self.cache).get(&key, Instant::now())?;
+        let kind = if is_denial(&message) { "denial" } else { "success" };
+        count(data_plane::coredns_cache_hits_total, &[kind]);
 
         if is_due {
             let forwarder = self.clone();

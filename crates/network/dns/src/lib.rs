@@ -8,6 +8,7 @@ mod answerer;
 mod batch;
 mod forward;
 mod lookup_log;
+mod metrics;
 mod port_rewrite;
 mod resolved;
 mod resolvers;
@@ -41,10 +42,11 @@ use tracing::{info, warn};
 
 use crate::port_rewrite::PortRewrite;
 
-pub use answerer::{Answerer, Counters};
+pub use answerer::Answerer;
 pub use forward::Forwarder;
 pub use knarr_dns_core::is_host_address;
 pub use lookup_log::LookupLog;
+pub use metrics::metrics_page;
 pub use resolved::reachable_resolv_conf;
 pub use resolvers::{Resolvers, Server, StubDomain};
 pub use server::{Ports, Threads};

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use std::thread::available_parallelism;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use knarr_dns_core::{Query, Reply};
 use knarr_handover::{HANG_SECONDS, Listener};
@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::answerer::{Answerer, FirstStep, Origin};
 use crate::batch::{self, Batch};
+use crate::metrics::{self, Sample};
 use crate::tcp;
 
 /// The maximum number of serving threads. One answers more than 100,000 queries a second.
@@ -147,21 +148,24 @@ fn listening(address: SocketAddr) -> io::Result<TcpListener> {
 async fn receive(answerer: Arc<Answerer>, socket: Arc<UdpSocket>) {
     let mut batch = Batch::new();
     let mut replies = Vec::new();
+    let mut samples = Vec::new();
     loop {
         // An error here is an ICMP message about an earlier reply.
         if batch.receive(&socket).await.is_err() {
             continue;
         }
 
+        let began = Instant::now();
         for (message, client) in batch.messages() {
-            let reply = match answerer.read(message) {
+            let reply = match Query::parse(message) {
                 Ok(query) => match answerer.begin_answer(&query, client.ip(), query.udp_limit) {
                     FirstStep::Reply(reply) => {
                         answerer.record(&query, client.ip(), &reply);
+                        samples.push(Sample::new(&query, message.len(), client.ip(), &reply));
                         Some(reply)
                     }
                     pending => {
-                        reply_later(&answerer, &socket, client, query, pending);
+                        reply_later(&answerer, &socket, client, query, message.len(), pending);
                         None
                     }
                 },
@@ -171,7 +175,9 @@ async fn receive(answerer: Arc<Answerer>, socket: Arc<UdpSocket>) {
         }
 
         batch::send(&socket, &replies);
+        metrics::record("udp", &samples, began.elapsed());
         replies.clear();
+        samples.clear();
     }
 }
 
@@ -181,11 +187,13 @@ fn reply_later(
     socket: &Arc<UdpSocket>,
     client: SocketAddr,
     query: Query,
+    request_bytes: usize,
     pending: FirstStep,
 ) {
     let Some(slot) = answerer.waiting.acquire(client.ip(), MAX_WAITING_PER_CLIENT) else { return };
     let answerer = answerer.clone();
     let socket = socket.clone();
+    let began = Instant::now();
 
     drop(tokio::spawn(async move {
         let limit = query.udp_limit;
@@ -193,5 +201,8 @@ fn reply_later(
         answerer.record(&query, client.ip(), &reply);
         socket.send_to(&reply, client).await.ok();
         drop(slot);
+
+        let sample = Sample::new(&query, request_bytes, client.ip(), &reply);
+        metrics::record("udp", &[sample], began.elapsed());
     }));
 }

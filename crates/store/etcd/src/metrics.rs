@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use knarr_metrics::{Metric, Page, etcd, open_files, process_page, replication};
+use knarr_metrics::{Page, etcd, open_files, process_page, replication};
 use knarr_store::Histogram;
 use tonic::Code;
 
@@ -24,16 +24,6 @@ const STREAMS: &[(&str, &str)] = &[
     ("LeaseKeepAlive", "bidi_stream"),
     ("Snapshot", "server_stream"),
     ("Observe", "server_stream"),
-];
-
-/// Metrics that are constant for a standalone server, and not measured in a group.
-const ALONE: &[(&Metric, u64)] = &[
-    (etcd::etcd_server_heartbeat_send_failures_total, 0),
-    (etcd::etcd_server_leader_changes_seen_total, 1),
-    (etcd::etcd_server_learner_promote_successes, 0),
-    (etcd::etcd_server_read_indexes_failed_total, 0),
-    (etcd::etcd_server_slow_read_indexes_total, 0),
-    (etcd::etcd_server_snapshot_apply_in_progress_total, 0),
 ];
 
 #[derive(Debug)]
@@ -115,7 +105,7 @@ impl Metrics {
 
         for (path, calls) in &self.calls {
             if let Some(durations) = &calls.took {
-                histogram(page, etcd::grpc_server_handling_seconds, &labels(path), durations);
+                durations.write(page, etcd::grpc_server_handling_seconds, &labels(path));
             }
         }
     }
@@ -165,11 +155,6 @@ fn labels(path: &str) -> [&str; 3] {
     [service, method, kind]
 }
 
-fn histogram(page: &mut Page, metric: &Metric, labels: &[&str], values: &Histogram) {
-    let buckets = values.buckets().map(|(bound, count)| (bound.as_secs_f64(), count));
-    page.histogram(metric, labels, buckets, || (values.sum().as_secs_f64(), values.count()));
-}
-
 fn read(counter: &AtomicU64) -> u64 {
     counter.load(Ordering::Relaxed)
 }
@@ -207,10 +192,12 @@ impl EtcdServer {
     /// All metrics. Those of the store are read from it at each scrape.
     pub(crate) fn metrics_text(&self) -> String {
         let mut page = Page::default();
-        let standalone = if self.store.group().is_none() { ALONE } else { &[] };
-        for (metric, value) in standalone.iter().copied().chain(self.samples()) {
-            page.sample(metric, &[], value);
-        }
+        self.store.write_etcd_metrics(&mut page);
+
+        let [healthy, unhealthy] = self.metrics.healthy.each_ref().map(read);
+        page.sample(etcd::etcd_server_health_success, &[], healthy);
+        page.sample(etcd::etcd_server_health_failures, &[], unhealthy);
+        page.sample(etcd::etcd_debugging_auth_revision, &[], self.auth().revision());
 
         page.sample(etcd::etcd_cluster_version, &[ETCD_CLUSTER_VERSION], 1);
         page.sample(etcd::etcd_server_version, &[ETCD_VERSION], 1);
@@ -220,13 +207,6 @@ impl EtcdServer {
 
         for (metric, value) in self.store.group_gauges() {
             page.sample(metric, &[], value);
-        }
-        let measures = self.store.metrics();
-        for (metric, syncs) in [
-            (etcd::etcd_disk_wal_fsync_duration_seconds, &measures.log_syncs),
-            (etcd::etcd_disk_backend_commit_duration_seconds, &measures.state_syncs),
-        ] {
-            histogram(&mut page, metric, &[], syncs);
         }
 
         self.metrics.write(&mut page);
@@ -250,68 +230,6 @@ impl EtcdServer {
         if let Some(millis) = group.behind_since(self.store.now()) {
             page.sample(replication::knarr_group_lag_seconds, &[], seconds(millis));
         }
-    }
-
-    fn samples(&self) -> Vec<(&'static Metric, u64)> {
-        let count = |n: usize| u64::try_from(n).unwrap_or(u64::MAX);
-        let (live, history, keys, revision, compacted, leases) =
-            self.store.read(|keyspace, revision| {
-                (
-                    count(keyspace.live_bytes()),
-                    count(keyspace.history_bytes()),
-                    count(keyspace.held_keys()),
-                    revision.0,
-                    keyspace.compacted().0,
-                    count(keyspace.leases().count()),
-                )
-            });
-
-        let counters = self.store.metrics();
-        let held = live + history;
-        let quota = count(self.store.weights().budget);
-        let watchers = count(self.store.watchers());
-        let ranges = counters.ranges.get();
-        let puts = counters.puts.get();
-        let deletes = counters.deletes.get();
-        let [healthy, unhealthy] = self.metrics.healthy.each_ref().map(read);
-
-        let group = self.raft_status();
-        let is_leader = group.leader == Some(self.store.identity().member);
-        let has_leader = group.leader.is_some().into();
-
-        vec![
-            (etcd::etcd_disk_defrag_inflight, 0),
-            (etcd::etcd_server_has_leader, has_leader),
-            (etcd::etcd_server_is_leader, is_leader.into()),
-            (etcd::etcd_server_is_learner, group.is_learner.into()),
-            (etcd::etcd_debugging_auth_revision, self.auth().revision()),
-            (etcd::etcd_debugging_lease_granted_total, counters.granted.get()),
-            (etcd::etcd_debugging_lease_held, leases),
-            (etcd::etcd_debugging_lease_renewed_total, counters.renewed.get()),
-            (etcd::etcd_debugging_mvcc_compact_revision, compacted),
-            (etcd::etcd_debugging_mvcc_current_revision, revision),
-            (etcd::etcd_debugging_mvcc_db_total_size_in_bytes, held),
-            (etcd::etcd_debugging_mvcc_delete_total, deletes),
-            (etcd::etcd_debugging_mvcc_keys_total, keys),
-            (etcd::etcd_debugging_mvcc_put_total, puts),
-            (etcd::etcd_debugging_mvcc_range_total, ranges),
-            (etcd::etcd_debugging_mvcc_txn_total, counters.txns.get()),
-            (etcd::etcd_debugging_mvcc_watcher_total, watchers),
-            (etcd::etcd_disk_wal_write_bytes_total, counters.log_bytes.get()),
-            (etcd::etcd_mvcc_db_total_size_in_bytes, held),
-            (etcd::etcd_mvcc_db_total_size_in_use_in_bytes, live),
-            (etcd::etcd_mvcc_delete_total, deletes),
-            (etcd::etcd_mvcc_put_total, puts),
-            (etcd::etcd_mvcc_range_total, ranges),
-            (etcd::etcd_mvcc_txn_total, counters.txns.get()),
-            (etcd::etcd_server_health_failures, unhealthy),
-            (etcd::etcd_server_health_success, healthy),
-            (etcd::etcd_server_proposals_applied_total, group.applied),
-            (etcd::etcd_server_proposals_committed_total, group.commit),
-            (etcd::etcd_server_proposals_failed_total, counters.failed.get()),
-            (etcd::etcd_server_proposals_pending, counters.pending()),
-            (etcd::etcd_server_quota_backend_bytes, quota),
-        ]
     }
 }
 

@@ -36,6 +36,7 @@ mod config;
 mod disk;
 mod engine;
 mod error;
+mod etcd_metrics;
 pub mod external;
 pub mod group;
 mod io_throttle;

@@ -1,7 +1,7 @@
 //! The MutatingAdmissionWebhook and ValidatingAdmissionWebhook plugins: call admission webhooks.
 
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -10,7 +10,7 @@ use knarr_api_core::IoError;
 use knarr_api_core::{Kind, Status};
 use knarr_apiserver_context_core::dynamic_admission::matching::FailurePolicy;
 use knarr_apiserver_context_core::dynamic_admission::webhooks::{Webhook, is_exempt};
-use knarr_apiserver_context_core::webhook::{WebhookRequest, post};
+use knarr_apiserver_context_core::webhook::{AdmissionCall, WebhookRequest, post};
 use knarr_apiserver_context_core::{Attributes, Context, Exchange, metadata};
 use knarr_json_core::Value;
 
@@ -69,9 +69,17 @@ impl Invocation {
         Ok(Self { webhook: webhook.clone(), kind, review })
     }
 
-    fn request(&self, ctx: &Context) -> Result<WebhookRequest, String> {
+    fn request(&self, ctx: &Context, step: &'static str) -> Result<WebhookRequest, String> {
         let timeout = Duration::from_secs(self.webhook.timeout_seconds);
-        self.webhook.client_config.request(ctx, timeout, &self.review)
+        let mut request = self.webhook.client_config.request(ctx, timeout, &self.review)?;
+
+        request.admission = Some(AdmissionCall {
+            name: self.webhook.name.to_string(),
+            operation: self.review["request"]["operation"].as_str().unwrap_or_default().into(),
+            step,
+            fails_open: self.webhook.failure_policy == FailurePolicy::Ignore,
+        });
+        Ok(request)
     }
 
     /// Parses the webhook's response, and forwards its warnings.
@@ -218,7 +226,7 @@ async fn mutate(
 ) -> Result<Option<Value>, Failure> {
     let ctx = exchange.context();
     let invocation = Invocation::new(webhook, matched, attributes, &uid(&ctx, 0))?;
-    let request = invocation.request(&ctx);
+    let request = invocation.request(&ctx, "admit");
     drop(ctx);
 
     let answer = post(exchange, [request].into()).await.remove(0);
@@ -255,7 +263,8 @@ pub(crate) async fn validate(
         }
     }
 
-    let requests = invocations.iter().map(|invocation| invocation.request(&ctx)).collect();
+    let requests =
+        invocations.iter().map(|invocation| invocation.request(&ctx, "validating")).collect();
     drop(ctx);
 
     let answers = post(exchange, requests).await;

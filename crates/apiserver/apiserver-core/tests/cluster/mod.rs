@@ -505,7 +505,7 @@ impl Cluster {
     /// Answers with the script's response or `error` for this URL. An unknown URL gives a
     /// connection error.
     fn ask_webhook(&mut self, request: &WebhookRequest) -> Result<WebhookResponse, String> {
-        let WebhookRequest { address, url, ca_bundle, timeout, body } = request;
+        let WebhookRequest { address, url, ca_bundle, timeout, body, .. } = request;
         let review: Value = serde_json::from_slice(body).unwrap();
         let ca = if ca_bundle.is_empty() { "the system's CAs" } else { "its CA" };
         self.asked.push(format!("POST {url} at {address} by {ca} within {timeout:?}: {review}"));
