@@ -40,6 +40,8 @@ pub(crate) const WEBHOOK: &[f64] = &[0.005, 0.025, 0.1, 0.5, 1., 2.5, 10., 25.];
 pub(crate) const RESPONSE_BYTES: &[f64] = &exponential::<7>(1000., 10.);
 pub(crate) const ATTEMPTS: &[f64] = &exponential::<5>(1., 2.);
 pub(crate) const VICTIMS: &[f64] = &exponential::<7>(1., 2.);
+pub(crate) const CRON_JOB_SKEW: &[f64] = &exponential::<10>(1., 2.);
+pub(crate) const JOB_SYNC: &[f64] = &exponential::<15>(0.004, 2.);
 pub(crate) const DNS: &[f64] = &exponential::<16>(0.000_25, 2.);
 /// CoreDNS has 8291, not 8191.
 pub(crate) const DNS_BYTES: &[f64] =

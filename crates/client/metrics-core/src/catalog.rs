@@ -81,6 +81,7 @@ const ROUTE_CODE: &[&str] = &["kind", "namespace", "name", "code"];
 const OPERATION: &[&str] = &["operation_type"];
 const RPC: &[&str] = &["grpc_service", "grpc_method", "grpc_type"];
 const RPC_RESULT: &[&str] = &["grpc_service", "grpc_method", "grpc_type", "grpc_code"];
+const JOB_SYNC: &[&str] = &["action", "completion_mode", "result"];
 const CLAIM: &[&str] = &["namespace", "persistentvolumeclaim"];
 const CONTAINER: &[&str] = &["container", "namespace", "pod"];
 const CGROUP: &[&str] = &["container", "id", "image", "name", "namespace", "pod"];
@@ -325,6 +326,17 @@ catalog! {
     mod controllers "Controller manager"
         "`/metrics` on port 10257 of the leader."
     {
+        Histogram cronjob_controller_job_creation_skew_duration_seconds [CRON_JOB_SKEW]
+            "Time from when a CronJob was due until its Job was created.";
+        Counter job_controller_job_pods_finished_total(&["completion_mode", "result"])
+            "Finished Pods that were counted in the status of their Job.";
+        Histogram job_controller_job_sync_duration_seconds(JOB_SYNC) [JOB_SYNC]
+            "Latency of the writes of a Job's reconcile.";
+        Counter job_controller_job_syncs_total(JOB_SYNC) "Reconciles of Jobs that wrote something.";
+        Counter job_controller_jobs_finished_total(&["completion_mode", "reason", "result"])
+            "Jobs that finished.";
+        Counter node_collector_evictions_total(&["zone"])
+            "Nodes that got a `NoExecute` taint because they were not ready.";
         Counter workqueue_adds_total(&["name"]) "Keys added to the work queue, by controller.";
         Gauge workqueue_depth(&["name"]) "Current depth of the work queue, by controller.";
         Histogram workqueue_queue_duration_seconds(&["name"]) [QUEUE]

@@ -11,6 +11,7 @@ use core::time::Duration;
 use knarr_api_core::{ApiRequest, Method, ObjectKey, PatchType, Resource, encoded};
 use knarr_json_core::{Value, json};
 
+use crate::measurement::Measurement;
 use crate::object::CachedObject;
 
 const REVIEWS: Resource = Resource::new("authorization.k8s.io/v1", "subjectaccessreviews");
@@ -451,6 +452,8 @@ pub struct Plan {
     /// Passed to the key's next reconcile, and lost in a restart. The key stays in memory as long
     /// as its plans have one.
     pub soft_state: Option<Value>,
+    /// What the writes add to metrics.
+    pub measurements: Vec<Measurement>,
 }
 
 impl Plan {
@@ -506,6 +509,7 @@ impl Plan {
         }
 
         self.events.extend(other.events);
+        self.measurements.extend(other.measurements);
         self.write_events.splice(..0, other.write_events);
         other.retry_after.into_iter().fold(self, Self::again_after)
     }

@@ -2,7 +2,7 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{FutureExt, join_all};
 use knarr_api_core::{ObjectKey, Reason, Status};
@@ -16,6 +16,7 @@ use knarr_reconcile_core::{
 use tracing::{debug, warn};
 
 use crate::call_limits::Callees;
+use crate::metrics;
 use knarr_informer::Recorder;
 
 /// Executes the plans of one controller.
@@ -42,6 +43,7 @@ async fn guarded(
 impl PlanExecutor {
     /// Executes a job's plan, and returns its outcome.
     pub(crate) async fn execute(self, job: WorkItem) -> (WorkItem, Outcome) {
+        let began = Instant::now();
         let key = job.key.object.clone();
         let mut execution = Execution::new(job);
         while let Some(step) = execution.next() {
@@ -55,6 +57,7 @@ impl PlanExecutor {
         }
 
         let Finished { job, outcome, events } = execution.finish();
+        metrics::record_plan(&job.plan, &outcome, began);
         for event in events {
             let source = EventSource { component: self.event_source, host: String::new() };
             self.recorder.record(&self.client, source, event);

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use knarr_informer::now;
 use knarr_metrics::{Page, add, component_page, controllers, count, leader, observe, scheduler};
-use knarr_reconcile_core::QueueStats;
+use knarr_reconcile_core::{Measurement, Outcome, Plan, QueueStats};
 use knarr_scheduler_core::{Attempts, DEFAULT_SCHEDULER, Interval, PendingPods, Scheduler};
 
 /// Upstream's label for Pods that took this many attempts or more.
@@ -96,6 +96,37 @@ impl QueueTimer {
     }
 }
 
+/// Records the measurements of a plan whose execution has just ended.
+pub(crate) fn record_plan(plan: &Plan, outcome: &Outcome, began: Instant) {
+    for measurement in plan.measurements.iter().filter(|it| it.has_happened(outcome)) {
+        match measurement {
+            Measurement::JobSync { completion_mode, action } => {
+                let has_failed = matches!(outcome, Outcome::Failed(..) | Outcome::Unknown(..));
+                let labels =
+                    [*action, *completion_mode, if has_failed { "error" } else { "success" }];
+                let seconds = began.elapsed().as_secs_f64();
+                count(controllers::job_controller_job_syncs_total, &labels);
+                observe(controllers::job_controller_job_sync_duration_seconds, &labels, seconds);
+            }
+            Measurement::JobPodsFinished { completion_mode, result, pods } => {
+                let labels = [*completion_mode, *result];
+                add(controllers::job_controller_job_pods_finished_total, &labels, *pods);
+            }
+            Measurement::JobFinished { completion_mode, result, reason } => {
+                let labels = [*completion_mode, reason.as_str(), *result];
+                count(controllers::job_controller_jobs_finished_total, &labels);
+            }
+            Measurement::CronJobRun(due) => {
+                let metric = controllers::cronjob_controller_job_creation_skew_duration_seconds;
+                observe(metric, &[], now().duration_since(*due).as_secs_f64());
+            }
+            Measurement::NodeEviction { zone } => {
+                count(controllers::node_collector_evictions_total, &[zone.as_str()]);
+            }
+        }
+    }
+}
+
 /// Makes the default profile's counters exist before their first event.
 pub(crate) fn declare_attempts() {
     add(scheduler::scheduler_preemption_attempts_total, &[], 0);
@@ -164,5 +195,16 @@ mod tests {
         assert!(page.contains("workqueue_adds_total{name=\"b\"} 4\n"), "{page}");
         assert!(page.contains("_bucket{name=\"b\",le=\"10\"} 1\n"), "{page}");
         assert!(page.contains("_count{name=\"b\"} 3\n"), "{page}");
+    }
+
+    #[test]
+    fn retried_plan_is_counted_once() {
+        let measurements = vec![Measurement::NodeEviction { zone: "a".to_owned() }];
+        let plan = Plan { measurements, ..Plan::none() };
+        record_plan(&plan, &Outcome::Failed(Vec::new(), None), Instant::now());
+        record_plan(&plan, &Outcome::Done(Vec::new()), Instant::now());
+
+        let page = knarr_metrics::recorded(controllers::ALL);
+        assert!(page.contains("node_collector_evictions_total{zone=\"a\"} 1\n"), "{page}");
     }
 }

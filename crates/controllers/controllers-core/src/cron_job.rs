@@ -12,7 +12,8 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_cron_core::{Schedule, time_zone};
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
-    CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
+    CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Measurement, Plan, Wake,
+    Watch, Write,
 };
 
 use crate::api;
@@ -327,6 +328,7 @@ impl CronJobSync<'_> {
         let created = self.event(EventKind::Normal, "SuccessfulCreate", message);
         let refusal = self.event(EventKind::Warning, "FailedCreate", "Error creating job: ".into());
         plan.on_refusal = Some(refusal);
+        plan.measurements.push(Measurement::CronJobRun(due));
         plan.then_reported(self.create_job(name, due, zone), created)
     }
 

@@ -7,6 +7,7 @@
 
 mod backoff;
 mod indexes;
+mod metrics;
 mod pod;
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -122,7 +123,9 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 
     let job = Job::new(cached_job, view, ctx, owner, pods);
-    Plan { soft_state: Some(job.backoff.to_state(&cached_job.meta.uid)), ..job.plan() }
+    let soft_state = Some(job.backoff.to_state(&cached_job.meta.uid));
+    let plan = job.plan();
+    Plan { soft_state, measurements: metrics::measure(view, &plan), ..plan }
 }
 
 /// The Pods of a deleted Job are never counted, even if a `current` Job has its name.

@@ -9,7 +9,8 @@ use core::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use knarr_json_core::{Map, Value, json};
 use knarr_reconcile_core::{
-    CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
+    CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Measurement, Plan, Wake,
+    Watch, Write,
 };
 
 use crate::api;
@@ -142,6 +143,11 @@ fn update_taints_and_labels(
         Eviction::Now | Eviction::Cancelled => Plan::none().again_after(RECHECK_AFTER),
     };
 
+    let evicts = |taint: &Value| is_managed(taint) && key_and_effect(taint).1 == "NoExecute";
+    if new.iter().any(evicts) && !old.iter().any(evicts) {
+        plan.measurements.push(Measurement::NodeEviction { zone: zone_label(cached_node) });
+    }
+
     let mut patch = Value::Null;
     let labels = beta_labels(cached_node);
     if new != old {
@@ -155,6 +161,15 @@ fn update_taints_and_labels(
     }
 
     plan
+}
+
+/// A node's region and zone, in the format of upstream's `GetZoneKey`.
+fn zone_label(node: &CachedObject) -> String {
+    let label = |key: &str| node.meta.labels.get(key).map_or("", |value| &**value);
+    match (label("topology.kubernetes.io/region"), label("topology.kubernetes.io/zone")) {
+        ("", "") => String::new(),
+        (region, zone) => format!("{region}:\0:{zone}"),
+    }
 }
 
 /// Sets the conditions of a node without heartbeats to `Unknown`; `None` if they already are.
