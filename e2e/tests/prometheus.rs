@@ -11,6 +11,7 @@ use crate::manifests::busybox;
 
 /// Selectors with the labels that kube-prometheus filters or groups by.
 const SELECTORS: &str = include_str!("prometheus/selectors.txt");
+const CHART_VALUES: &str = include_str!("../../examples/kube-prometheus-stack.yaml");
 /// Job, scheme and port, and the paths below `/metrics`.
 const TARGETS: [(&str, &str, u16, &[&str]); 5] = [
     ("apiserver", "https", 6443, &["", "/slis"]),
@@ -48,12 +49,16 @@ fn token(machine: &Machine, account: &str) -> String {
     machine.kubectl(&format!("create token {account}")).trim().to_owned()
 }
 
-fn start_prometheus(machine: &Machine) -> Running {
+fn monitoring_token(machine: &Machine) -> String {
     let token = token(machine, "prometheus");
     let account = "--serviceaccount default:prometheus";
     machine
         .kubectl(&format!("create clusterrolebinding p --clusterrole system:monitoring {account}"));
+    token
+}
 
+fn start_prometheus(machine: &Machine) -> Running {
+    let token = monitoring_token(machine);
     let node = machine.value("node/node-1", ".status.addresses[0].address");
     let mut jobs = Vec::new();
     for (job, scheme, port, paths) in TARGETS {
@@ -66,7 +71,10 @@ fn start_prometheus(machine: &Machine) -> Running {
                     "labels": {"job": job, "metrics_path": format!("/metrics{path}")}}]})
         }));
     }
+    run_prometheus(machine, &jobs)
+}
 
+fn run_prometheus(machine: &Machine, jobs: &[Value]) -> Running {
     let global = json!({"scrape_interval": "2s"});
     let file = machine.path("prometheus.yml");
     fs::write(&file, json!({"global": global, "scrape_configs": jobs}).to_string()).unwrap();
@@ -93,6 +101,7 @@ fn series_used_by_kube_prometheus_exist() {
         machine.wait("pod/box", "condition=Ready");
         machine.kubectl("label pod box app=box");
         machine.kubectl("expose pod box --port 80");
+        machine.kubectl("exec box -- nslookup -type=a kubernetes.default.svc.cluster.local.");
         machine.apply(UNAVAILABLE);
         assert_eq!(curl(&["https://127.0.0.1:10259/healthz"]), "ok");
         assert!(curl(&["http://127.0.0.1:10256/healthz"]).contains("healthy"));
@@ -225,5 +234,33 @@ fn series_follow_the_deletion_of_a_large_namespace_and_of_a_crd() {
 
         machine.kubectl("delete crd widgets.example.com");
         eventually(PATIENCE, "the CRD's series are gone", || series(&["widgets"]).is_empty());
+    });
+}
+
+#[test]
+fn chart_values_discover_the_components_without_pods() {
+    alone(|machine| {
+        let up = machine.start("up @data @root @kubeconfig --component-bind-address 0.0.0.0");
+        up.line("readiness", |line| line.starts_with("Ready"));
+
+        // Prometheus runs outside the cluster, without a mounted ServiceAccount.
+        fs::write(machine.path("token"), monitoring_token(machine)).unwrap();
+        fs::copy(machine.path("data/pki/ca.crt"), machine.path("ca.crt")).unwrap();
+        let values = CHART_VALUES.replace("/var/run/secrets/kubernetes.io/serviceaccount/", "");
+        let mut values: Value = serde_saphyr::from_str(&values).unwrap();
+        let jobs = &mut values["prometheus"]["prometheusSpec"]["additionalScrapeConfigs"];
+        let jobs = jobs.as_array_mut().unwrap();
+        for job in jobs.iter_mut() {
+            job["kubernetes_sd_configs"][0]["kubeconfig_file"] = json!(machine.kubeconfig());
+        }
+
+        let _prometheus = run_prometheus(machine, jobs);
+        for query in [
+            "sum(up) == 4 and count(up) == 4",
+            "etcd_server_has_leader{job='kube-etcd'} == 1",
+            "etcd_disk_wal_fsync_duration_seconds_count{job='kube-etcd'} > 0",
+        ] {
+            eventually(PATIENCE, query, || has_series(query));
+        }
     });
 }
