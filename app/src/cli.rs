@@ -246,6 +246,7 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
     node_components::expand_config(Cli::command, &mut line)?;
 
     let caller = Caller::of_this_process();
+    // The machine's settings are not for a test's server, unless it names a file itself.
     let mut completed = if is_envtest && !line.args.iter().any(|arg| arg.starts_with("--config")) {
         Completed { args: line.args, ..Completed::default() }
     } else {

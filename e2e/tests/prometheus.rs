@@ -238,7 +238,7 @@ fn series_follow_the_deletion_of_a_large_namespace_and_of_a_crd() {
 }
 
 #[test]
-fn chart_values_discover_the_components_without_pods() {
+fn chart_values_scrape_the_components_without_pods() {
     alone(|machine| {
         let up = machine.start("up @data @root @kubeconfig --component-bind-address 0.0.0.0");
         up.line("readiness", |line| line.starts_with("Ready"));
@@ -250,8 +250,12 @@ fn chart_values_discover_the_components_without_pods() {
         let mut values: Value = serde_saphyr::from_str(&values).unwrap();
         let jobs = &mut values["prometheus"]["prometheusSpec"]["additionalScrapeConfigs"];
         let jobs = jobs.as_array_mut().unwrap();
+
+        // Debian builds Prometheus without Kubernetes discovery.
+        let server = machine.value("endpointslice/kubernetes", ".endpoints[0].addresses[0]");
         for job in jobs.iter_mut() {
-            job["kubernetes_sd_configs"][0]["kubeconfig_file"] = json!(machine.kubeconfig());
+            job.as_object_mut().unwrap().remove("kubernetes_sd_configs").unwrap();
+            job["static_configs"] = json!([{"targets": [format!("{server}:6443")]}]);
         }
 
         let _prometheus = run_prometheus(machine, jobs);

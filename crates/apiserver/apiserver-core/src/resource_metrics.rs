@@ -147,7 +147,10 @@ fn field_selector(info: &RequestInfo) -> Result<FieldSelector, Status> {
 fn table(objects: Vec<Value>, metrics: &ResourceMetrics, options: TableOptions) -> Value {
     let columns =
         [("Name", "name"), ("cpu", "quantity"), ("memory", "quantity"), ("Window", "duration")];
-    let column = |(name, format): (&str, &str)| json!({"name": name, "type": "string", "format": format, "description": "", "priority": 0});
+    let column = |(name, format): (&str, &str)| {
+        json!({"name": name, "type": "string", "format": format,
+            "description": "", "priority": 0})
+    };
     let columns: Vec<Value> = columns.into_iter().map(column).collect();
 
     let window = format!("{:.3}", metrics.window);

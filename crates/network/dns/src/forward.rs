@@ -130,8 +130,9 @@ impl Cache {
         }
 
         let successes = self.answers.len().saturating_sub(self.denials);
-        set(data_plane::coredns_cache_entries, &["success"], successes as f64);
-        set(data_plane::coredns_cache_entries, &["denial"], self.denials as f64);
+        for (kind, entries) in [("success", successes), ("denial", self.denials)] {
+            set(data_plane::coredns_cache_entries, &[kind], entries as f64);
+        }
     }
 }
 
