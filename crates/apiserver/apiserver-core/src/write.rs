@@ -261,6 +261,15 @@ impl Write {
             let shown = custom::store(exchange, &self.kind, plan.stored.as_mut()).await?;
             plan.shown = shown.unwrap_or_else(|| served_builtin(&self.kind, &plan.shown));
 
+            // A dry run has no transaction that would find the name taken.
+            if self.dry_run
+                && live.is_none()
+                && let Some(existing) = exchange.context().snapshot.key(&plan.key)
+            {
+                live_after_conflict = Some(Some(existing));
+                continue;
+            }
+
             // A stale value is rewritten even if the object is unchanged.
             let is_no_op = live.as_ref().is_some_and(|kv| {
                 plan.stored.as_ref() == Some(&kv.value)

@@ -79,6 +79,17 @@ fn dry_run_create_accepts_a_resource_version() {
 }
 
 #[test]
+fn dry_run_create_refuses_an_existing_name() {
+    let mut cluster = Cluster::new();
+    let object = json!({"metadata": {"name": "a"}});
+    let collection = "/api/v1/namespaces/default/configmaps";
+    assert_eq!(write(&mut cluster, Method::Post, collection, &object).code, 201);
+
+    let dry_run = format!("{collection}?dryRun=All");
+    assert_eq!(write(&mut cluster, Method::Post, &dry_run, &object).code, 409);
+}
+
+#[test]
 fn apply_refuses_null_unless_the_field_is_nullable_or_has_a_default() {
     let mut cluster = Cluster::new();
     let spec = json!({"type": "object", "properties": {
