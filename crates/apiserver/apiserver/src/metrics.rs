@@ -178,6 +178,11 @@ fn forget_deleted_resources(catalog: &Catalog) {
     ] {
         retain(metric, is_served);
     }
+
+    retain(apiserver::apiserver_requested_deprecated_apis, |labels| match labels {
+        [group, version, resource, ..] => catalog.resource(group, version, resource).is_some(),
+        _ => true,
+    });
 }
 
 /// Adds the gauges that are read from the store at each scrape.
@@ -230,5 +235,14 @@ mod tests {
         ] {
             assert!(page.lines().any(|line| line.starts_with(series)), "{series}");
         }
+    }
+
+    #[tokio::test]
+    async fn deprecated_api_is_not_reported_after_its_crd_is_gone() {
+        let server = crate::test_server::start(&[]).await;
+        let labels = ["gone.example", "v1", "boxes", "", ""];
+        set(apiserver::apiserver_requested_deprecated_apis, &labels, 1.0);
+
+        assert!(!server.metrics_page().contains("gone.example"));
     }
 }
