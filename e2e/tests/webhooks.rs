@@ -5,7 +5,7 @@ use knarr_e2e::{PATIENCE, alone, eventually};
 
 const NODE: &str = "198.51.100.10";
 
-const SERVER: &str = r#"
+pub(crate) const SERVER: &str = r#"
 import base64, http.server, json, ssl, sys, threading
 
 class Webhook(http.server.BaseHTTPRequestHandler):
@@ -54,7 +54,7 @@ spec: {selector: {app: webhook}, ports: [{port: 443, targetPort: 8443}]}
 "#;
 
 /// A configuration with one webhook for ConfigMaps.
-fn configuration(kind: &str, name: &str, client: &str, more: &str) -> String {
+pub(crate) fn configuration(kind: &str, name: &str, client: &str, more: &str) -> String {
     format!(
         "apiVersion: admissionregistration.k8s.io/v1
 kind: {kind}WebhookConfiguration
