@@ -30,8 +30,8 @@ use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, SERVICES};
 use crate::service_ip::RANGES;
 use pools::{BY_ADDRESS, LACKING, NODE_ADDRESS, Source};
 
-/// The field manager of the controllers' writes.
-const FIELD_MANAGER: &str = "kube-controller-manager";
+/// The field managers of this controller, and of its predecessor in an imported cluster.
+const OWN_MANAGERS: [&str; 2] = ["kube-controller-manager", "k3s"];
 /// The label of nodes that load balancers must not use.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// Finds the Services whose load balancer addresses knarr assigns.
@@ -224,28 +224,47 @@ fn balance(cache: &InformerCache, cached_service: &CachedObject) -> Plan {
 
     let mut plan = match Source::of(cache, cached_service) {
         Source::Unknown => Plan::cache_is_stale(),
+        Source::Nodes if has_foreign_addresses(cache, cached_service) => {
+            let events = conflict_event(cached_service, "Keeping").into_iter().collect();
+            Plan { events, ..Plan::none() }
+        }
         Source::Nodes => assign_node_addresses(cache, cached_service),
         Source::Pools(pools) => pools::prune(cache, cached_service, &pools),
     };
     if plan.has_requests() {
-        plan.events.extend(conflict_event(cached_service));
+        plan.events.extend(conflict_event(cached_service, "Replacing"));
     }
     plan
 }
 
-/// The warning for replacing addresses that another controller, such as MetalLB, has written.
-fn conflict_event(service: &CachedObject) -> Option<Event> {
+/// The field manager of a Service's addresses, if it is another controller, such as MetalLB.
+fn foreign_manager(service: &CachedObject) -> Option<String> {
     let entries = service.field(&["metadata", "managedFields"]);
     let other = elements(&entries).map(api::ManagedFieldsEntry).find(|entry| {
         let owns_addresses =
             entry.fields_v1()["f:status"]["f:loadBalancer"]["f:ingress"].is_object();
-        owns_addresses && entry.manager() != FIELD_MANAGER
+        owns_addresses && !OWN_MANAGERS.contains(&entry.manager())
     })?;
+    Some(other.manager().to_string())
+}
 
+/// Whether another controller has assigned addresses of its own. A node's address does not count,
+/// because only this controller grants the nodes' ports.
+fn has_foreign_addresses(cache: &InformerCache, service: &CachedObject) -> bool {
+    let addresses = &Service::of(service).ingress;
+    let is_of_node = |ip: String| cache.count(NODES, &NODE_ADDRESS, &ip) > 0;
+
+    !addresses.is_empty()
+        && !addresses.iter().map(ToString::to_string).any(is_of_node)
+        && foreign_manager(service).is_some()
+}
+
+/// The warning that two controllers assign a Service's addresses.
+fn conflict_event(service: &CachedObject, action: &str) -> Option<Event> {
+    let manager = foreign_manager(service)?;
     let message = format!(
-        "Replacing the addresses set by {:?}. To use another load balancer, start the servers \
-         with --disable load-balancer, or set spec.loadBalancerClass",
-        other.manager()
+        "{action} the addresses set by {manager:?}. To use that load balancer, start the servers \
+         with --disable load-balancer; otherwise remove it and clear status.loadBalancer"
     );
     Some(event(service, EventKind::Warning, "LoadBalancerConflict", message))
 }
@@ -332,7 +351,9 @@ fn refusal(cache: &InformerCache, service: &CachedObject) -> Option<String> {
 }
 
 fn uses_node_addresses(cache: &InformerCache, service: &CachedObject) -> bool {
-    Service::of(service).gateway.is_some() || matches!(Source::of(cache, service), Source::Nodes)
+    Service::of(service).gateway.is_some()
+        || matches!(Source::of(cache, service), Source::Nodes)
+            && !has_foreign_addresses(cache, service)
 }
 
 /// How many of its requested ports a Service already holds on the nodes.
