@@ -104,14 +104,14 @@ fn environments_run_side_by_side_and_collect_garbage_on_request() {
     });
 }
 
-/// envtest replaces each webhook's Service with a URL on loopback.
+/// envtest replaces each webhook's Service with a URL on loopback, whose path starts with `//`.
 #[test]
 fn webhooks_on_loopback_deny_and_mutate_objects() {
     alone(|machine| {
         let (_webhook, ca) = machine.serve("webhook", webhooks::SERVER, "IP:127.0.0.1");
         let environment = Environment::start(machine, 16_440, "");
         let install = |kind: &str, path: &str| {
-            let client = format!("url: 'https://127.0.0.1:8443/{path}', caBundle: {ca}");
+            let client = format!("url: 'https://127.0.0.1:8443//{path}', caBundle: {ca}");
             environment.apply(&webhooks::configuration(kind, path, &client, ""));
         };
 

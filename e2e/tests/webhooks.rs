@@ -13,7 +13,8 @@ class Webhook(http.server.BaseHTTPRequestHandler):
         length = int(self.headers["content-length"])
         request = json.loads(self.rfile.read(length))["request"]
         response = {"uid": request["uid"], "allowed": True}
-        path = self.path.split("?")[0]
+        # self.path hides a doubled leading slash.
+        path = self.requestline.split()[1].split("?")[0]
         if path == "/slow":
             threading.Event().wait(20)
         elif path == "/judge" and (request["object"] or {}).get("data", {}).get("secret"):

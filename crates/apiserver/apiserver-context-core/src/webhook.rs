@@ -114,7 +114,7 @@ impl WebhookClientConfig {
 
     /// The webhook's URL, without a query.
     pub(crate) fn url(&self) -> String {
-        self.service.as_ref().map_or_else(|| self.url.clone(), ServiceReference::url)
+        self.service.as_ref().map_or_else(|| merge_slashes(&self.url), ServiceReference::url)
     }
 
     /// Like [`Self::request`], with a given URL.
@@ -174,6 +174,20 @@ fn host_of(url: &str) -> String {
     let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let has_port = host.rsplit_once(':').is_some_and(|(_, port)| !port.contains(']'));
     if has_port { host.to_owned() } else { format!("{host}:443") }
+}
+
+/// Merges repeated slashes in a URL's path, as client-go does. envtest writes `https://HOST//PATH`,
+/// which a Go server answers with a redirect.
+fn merge_slashes(url: &str) -> String {
+    let Some(rest) = url.strip_prefix("https://") else { return url.to_owned() };
+
+    let mut merged = String::from("https://");
+    for character in rest.chars() {
+        if character != '/' || !merged.ends_with('/') {
+            merged.push(character);
+        }
+    }
+    merged
 }
 
 /// Sends all requests in parallel, and returns the responses in the same order.
@@ -237,6 +251,12 @@ mod tests {
         assert_eq!(host_of("https://a.example:8443"), "a.example:8443");
         assert_eq!(host_of("https://[::1]/x"), "[::1]:443");
         assert_eq!(host_of("https://[::1]:9443/x"), "[::1]:9443");
+    }
+
+    #[test]
+    fn repeated_slashes_in_the_path_are_merged() {
+        assert_eq!(merge_slashes("https://127.0.0.1:9443//a///b"), "https://127.0.0.1:9443/a/b");
+        assert_eq!(merge_slashes("https://example.com/a/"), "https://example.com/a/");
     }
 
     #[test]

@@ -97,6 +97,18 @@ fn self_signed_certificate_from_openssl_is_its_own_ca() {
     assert_refused(as_client(OPENSSL_CA, &certificate), "UnknownIssuer");
 }
 
+/// envtest's `caBundle` has the webhook's serving certificate, without its CA.
+#[test]
+fn issued_leaf_can_be_trusted_without_its_issuer() {
+    let root = Issued::self_signed(ca("root"));
+    let trusted = root.issue(leaf());
+    let bundle = trusted.pem();
+    as_server(Trust::Bundle(&bundle), &trusted.signed(&[]), "localhost").unwrap();
+
+    let sibling = root.issue(leaf()).signed(&[]);
+    assert!(as_server(Trust::Bundle(&bundle), &sibling, "localhost").is_err());
+}
+
 type Edit = fn(&mut CertificateParams);
 
 /// Faults that disqualify a certificate at any place in a path, with the reason given.
