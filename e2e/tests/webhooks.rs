@@ -5,7 +5,7 @@ use knarr_e2e::{PATIENCE, alone, eventually};
 
 const NODE: &str = "198.51.100.10";
 
-const SERVER: &str = r#"
+pub(crate) const SERVER: &str = r#"
 import base64, http.server, json, ssl, sys, threading
 
 class Webhook(http.server.BaseHTTPRequestHandler):
@@ -13,7 +13,8 @@ class Webhook(http.server.BaseHTTPRequestHandler):
         length = int(self.headers["content-length"])
         request = json.loads(self.rfile.read(length))["request"]
         response = {"uid": request["uid"], "allowed": True}
-        path = self.path.split("?")[0]
+        # self.path hides a doubled leading slash.
+        path = self.requestline.split()[1].split("?")[0]
         if path == "/slow":
             threading.Event().wait(20)
         elif path == "/judge" and (request["object"] or {}).get("data", {}).get("secret"):
@@ -54,7 +55,7 @@ spec: {selector: {app: webhook}, ports: [{port: 443, targetPort: 8443}]}
 "#;
 
 /// A configuration with one webhook for ConfigMaps.
-fn configuration(kind: &str, name: &str, client: &str, more: &str) -> String {
+pub(crate) fn configuration(kind: &str, name: &str, client: &str, more: &str) -> String {
     format!(
         "apiVersion: admissionregistration.k8s.io/v1
 kind: {kind}WebhookConfiguration

@@ -61,6 +61,34 @@ pub struct WebhookRequest {
     pub timeout: Duration,
     /// The request body.
     pub body: Bytes,
+    /// `None` for a conversion webhook.
+    pub admission: Option<AdmissionCall>,
+}
+
+/// Describes the call of an admission webhook for its latency metric.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AdmissionCall {
+    /// The webhook's name.
+    pub name: String,
+    /// `CREATE`, `UPDATE`, `DELETE` or `CONNECT`.
+    pub operation: String,
+    /// Upstream's `type` label: `admit` or `validating`.
+    pub step: &'static str,
+    /// Whether the failure policy is `Ignore`.
+    pub fails_open: bool,
+}
+
+impl AdmissionCall {
+    /// The labels `name`, `operation`, `rejected` and `type`. A failed call has no response.
+    pub fn labels(&self, response: Option<&WebhookResponse>) -> [&str; 4] {
+        let review = response.and_then(|response| read(response).ok()).unwrap_or_default();
+        let verdict = &review["response"];
+        let is_allowed =
+            if verdict.is_object() { verdict["allowed"] == true } else { self.fails_open };
+
+        let rejected = if is_allowed { "false" } else { "true" };
+        [&self.name, &self.operation, rejected, self.step]
+    }
 }
 
 /// A webhook's HTTP response.
@@ -86,7 +114,7 @@ impl WebhookClientConfig {
 
     /// The webhook's URL, without a query.
     pub(crate) fn url(&self) -> String {
-        self.service.as_ref().map_or_else(|| self.url.clone(), ServiceReference::url)
+        self.service.as_ref().map_or_else(|| merge_slashes(&self.url), ServiceReference::url)
     }
 
     /// Like [`Self::request`], with a given URL.
@@ -109,7 +137,14 @@ impl WebhookClientConfig {
         let ca_bundle = if ca_bundle.trim_ascii().is_empty() { Vec::new() } else { ca_bundle };
 
         let body = body.to_string().into();
-        Ok(WebhookRequest { address, url, ca_bundle: ca_bundle.into(), timeout, body })
+        Ok(WebhookRequest {
+            address,
+            url,
+            ca_bundle: ca_bundle.into(),
+            timeout,
+            body,
+            admission: None,
+        })
     }
 }
 
@@ -139,6 +174,20 @@ fn host_of(url: &str) -> String {
     let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let has_port = host.rsplit_once(':').is_some_and(|(_, port)| !port.contains(']'));
     if has_port { host.to_owned() } else { format!("{host}:443") }
+}
+
+/// Merges repeated slashes in a URL's path, as client-go does. envtest writes `https://HOST//PATH`,
+/// which a Go server answers with a redirect.
+fn merge_slashes(url: &str) -> String {
+    let Some(rest) = url.strip_prefix("https://") else { return url.to_owned() };
+
+    let mut merged = String::from("https://");
+    for character in rest.chars() {
+        if character != '/' || !merged.ends_with('/') {
+            merged.push(character);
+        }
+    }
+    merged
 }
 
 /// Sends all requests in parallel, and returns the responses in the same order.
@@ -202,5 +251,30 @@ mod tests {
         assert_eq!(host_of("https://a.example:8443"), "a.example:8443");
         assert_eq!(host_of("https://[::1]/x"), "[::1]:443");
         assert_eq!(host_of("https://[::1]:9443/x"), "[::1]:9443");
+    }
+
+    #[test]
+    fn repeated_slashes_in_the_path_are_merged() {
+        assert_eq!(merge_slashes("https://127.0.0.1:9443//a///b"), "https://127.0.0.1:9443/a/b");
+        assert_eq!(merge_slashes("https://example.com/a/"), "https://example.com/a/");
+    }
+
+    #[test]
+    fn call_counts_as_rejected_if_it_is_denied_or_fails_closed() {
+        for (code, body, fails_open, rejected) in [
+            (200, r#"{"response": {"allowed": true}}"#, false, "false"),
+            (200, r#"{"response": {}}"#, true, "true"),
+            (500, "", true, "false"),
+            (500, "", false, "true"),
+        ] {
+            let call = AdmissionCall {
+                name: "a".into(),
+                operation: "CREATE".into(),
+                step: "admit",
+                fails_open,
+            };
+            let response = WebhookResponse { code, body: body.into() };
+            assert_eq!(call.labels(Some(&response)), ["a", "CREATE", rejected, "admit"]);
+        }
     }
 }

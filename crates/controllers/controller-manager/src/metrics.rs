@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use knarr_informer::now;
 use knarr_metrics::{Page, add, component_page, controllers, count, leader, observe, scheduler};
-use knarr_reconcile_core::QueueStats;
+use knarr_reconcile_core::{Measurement, Outcome, Plan, QueueStats};
 use knarr_scheduler_core::{Attempts, DEFAULT_SCHEDULER, Interval, PendingPods, Scheduler};
 
 /// Upstream's label for Pods that took this many attempts or more.
@@ -96,8 +96,40 @@ impl QueueTimer {
     }
 }
 
+/// Records the measurements of a plan whose execution has just ended.
+pub(crate) fn record_plan(plan: &Plan, outcome: &Outcome, began: Instant) {
+    for measurement in plan.measurements.iter().filter(|it| it.has_happened(outcome)) {
+        match measurement {
+            Measurement::JobSync { completion_mode, action } => {
+                let has_failed = matches!(outcome, Outcome::Failed(..) | Outcome::Unknown(..));
+                let labels =
+                    [*action, *completion_mode, if has_failed { "error" } else { "success" }];
+                let seconds = began.elapsed().as_secs_f64();
+                count(controllers::job_controller_job_syncs_total, &labels);
+                observe(controllers::job_controller_job_sync_duration_seconds, &labels, seconds);
+            }
+            Measurement::JobPodsFinished { completion_mode, result, pods } => {
+                let labels = [*completion_mode, *result];
+                add(controllers::job_controller_job_pods_finished_total, &labels, *pods);
+            }
+            Measurement::JobFinished { completion_mode, result, reason } => {
+                let labels = [*completion_mode, reason.as_str(), *result];
+                count(controllers::job_controller_jobs_finished_total, &labels);
+            }
+            Measurement::CronJobRun(due) => {
+                let metric = controllers::cronjob_controller_job_creation_skew_duration_seconds;
+                observe(metric, &[], now().duration_since(*due).as_secs_f64());
+            }
+            Measurement::NodeEviction { zone } => {
+                count(controllers::node_collector_evictions_total, &[zone.as_str()]);
+            }
+        }
+    }
+}
+
 /// Makes the default profile's counters exist before their first event.
 pub(crate) fn declare_attempts() {
+    add(scheduler::scheduler_preemption_attempts_total, &[], 0);
     for result in ["scheduled", "unschedulable", "error"] {
         add(scheduler::scheduler_schedule_attempts_total, &[DEFAULT_SCHEDULER, result], 0);
     }
@@ -115,6 +147,9 @@ pub(crate) fn record_intervals(source: &mut Scheduler) {
                 let labels = [&*profile, result];
                 count(scheduler::scheduler_schedule_attempts_total, &labels);
                 observe(scheduler::scheduler_scheduling_attempt_duration_seconds, &labels, seconds);
+                if result == "unschedulable" {
+                    count(scheduler::scheduler_preemption_attempts_total, &[]);
+                }
             }
             Interval::Pod(attempts) => {
                 let label = match attempts {
@@ -123,6 +158,10 @@ pub(crate) fn record_intervals(source: &mut Scheduler) {
                 };
                 let metric = scheduler::scheduler_pod_scheduling_sli_duration_seconds;
                 observe(metric, &[&label], seconds);
+                observe(scheduler::scheduler_pod_scheduling_attempts, &[], attempts.into());
+            }
+            Interval::Preemption(victims) => {
+                observe(scheduler::scheduler_preemption_victims, &[], victims as f64);
             }
         }
     }
@@ -156,5 +195,16 @@ mod tests {
         assert!(page.contains("workqueue_adds_total{name=\"b\"} 4\n"), "{page}");
         assert!(page.contains("_bucket{name=\"b\",le=\"10\"} 1\n"), "{page}");
         assert!(page.contains("_count{name=\"b\"} 3\n"), "{page}");
+    }
+
+    #[test]
+    fn retried_plan_is_counted_once() {
+        let measurements = vec![Measurement::NodeEviction { zone: "a".to_owned() }];
+        let plan = Plan { measurements, ..Plan::none() };
+        record_plan(&plan, &Outcome::Failed(Vec::new(), None), Instant::now());
+        record_plan(&plan, &Outcome::Done(Vec::new()), Instant::now());
+
+        let page = knarr_metrics::recorded(controllers::ALL);
+        assert!(page.contains("node_collector_evictions_total{zone=\"a\"} 1\n"), "{page}");
     }
 }
