@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use knarr_backup::history::{Encoding, ManagedFields, Selection, Users, diff, log, past, show};
+use knarr_backup::history::{Encoding, KeyFilter, ManagedFields, Users, diff, log, past, show};
 use knarr_diagnosis_core::{StoreKey, TargetError, store_keys};
 use knarr_json_core::Value;
 use knarr_process::fatal::Fatal;
@@ -104,22 +104,22 @@ pub(crate) fn run(command: HistoryCommand) -> Result<(), Fatal> {
     let keys: Vec<String> = resolved.iter().map(|it| it.key.clone()).collect();
     // Resolved keys already have their namespace.
     let namespace = place.namespace.as_deref().filter(|name| keys.is_empty() && !name.is_empty());
-    let selection = Selection { keys: &keys, namespace };
+    let filter = KeyFilter { keys: &keys, namespace };
     let data = &place.data_dir;
 
     let out = &mut io::BufWriter::new(io::stdout().lock());
     let matched = match &command {
         HistoryCommand::Log { at, show_users, .. } => {
             let users = if *show_users { Users::Show } else { Users::Hide };
-            log(data, selection, at.as_deref().unwrap_or_default(), users, out)
+            log(data, filter, at.as_deref().unwrap_or_default(), users, out)
         }
         HistoryCommand::Show { at, output, .. } => {
-            show(data, selection, at.as_deref(), (*output).into(), out)
+            show(data, filter, at.as_deref(), (*output).into(), out)
         }
         HistoryCommand::Diff { at, show_managed_fields, .. } => {
             let fields =
                 if *show_managed_fields { ManagedFields::Show } else { ManagedFields::Hide };
-            diff(data, selection, at, fields, out)
+            diff(data, filter, at, fields, out)
         }
     };
 

@@ -77,7 +77,7 @@ fn remedy(remedy: &str, at: &Location) -> Markup {
     let (prose, command) = split_remedy(remedy);
     html! {
         @if !prose.is_empty() { p.remedy { strong { "Try: " } (prose) } }
-        @if !command.is_empty() { (copyable(command, at)) }
+        @if !command.is_empty() { (copyable(&command, at)) }
     }
 }
 

@@ -120,14 +120,14 @@ fn resolve_range(past: &Past, text: &str) -> Result<(Revision, Revision), Error>
 
 /// The keys that a query reads.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Selection<'a> {
+pub struct KeyFilter<'a> {
     /// Keys, and prefixes that end in `/`; empty for all.
     pub keys: &'a [String],
     /// Narrows them to a Namespace and its contents.
     pub namespace: Option<&'a str>,
 }
 
-impl Selection<'_> {
+impl KeyFilter<'_> {
     fn is_in_namespace(&self, key: &[u8]) -> bool {
         self.namespace.is_none_or(|namespace| is_of_namespace(key, namespace))
     }
@@ -164,14 +164,14 @@ fn mark_matches(matched: &mut Matched, ranges: &[KeyRange], key: &[u8]) -> bool 
 /// Writes one line per change in the range `at`: revision, time, verb and key.
 pub fn log(
     data: &Path,
-    selection: Selection<'_>,
+    filter: KeyFilter<'_>,
     at: &str,
     users: Users,
     out: &mut impl Write,
 ) -> Result<Matched, Error> {
     let past = past(data)?;
     let (from, to) = resolve_range(&past, at)?;
-    let ranges = ranges(selection.keys);
+    let ranges = ranges(filter.keys);
     let every_key = KeyRange::prefix("");
 
     // Without `at`, the range is whatever is retained.
@@ -191,7 +191,7 @@ pub fn log(
             batch => batch?,
         };
 
-        for event in batch.events.iter().filter(|it| selection.is_in_namespace(&it.key)) {
+        for event in batch.events.iter().filter(|it| filter.is_in_namespace(&it.key)) {
             if !mark_matches(&mut matched, &ranges, &event.key) {
                 continue;
             }
@@ -213,7 +213,7 @@ pub fn log(
 pub fn changes_after(data: &Path, since: u64, out: &mut impl Write) -> Result<usize, Error> {
     let mut lines = Vec::new();
     if past(data)?.newest().0 > since {
-        log(data, Selection::default(), &since.to_string(), Users::Hide, &mut lines)?;
+        log(data, KeyFilter::default(), &since.to_string(), Users::Hide, &mut lines)?;
     }
     out.write_all(&lines)?;
     Ok(lines.iter().filter(|byte| **byte == b'\n').count())
@@ -242,15 +242,15 @@ fn is_of_leases(range: &KeyRange) -> bool {
 /// wider range, such a Lease has a `mod_revision` above `at`.
 fn state(
     past: &Past,
-    selection: Selection<'_>,
+    filter: KeyFilter<'_>,
     at: Revision,
 ) -> Result<BTreeMap<Bytes, KeyValue>, Error> {
     let mut state = BTreeMap::new();
-    for range in &ranges(selection.keys) {
+    for range in &ranges(filter.keys) {
         let expired =
             if is_of_leases(range) { ExpiredRenewals::Refuse } else { ExpiredRenewals::Skip };
         let kvs = past.page(range, at, usize::MAX, expired)?.kvs;
-        let selected = kvs.into_iter().filter(|kv| selection.is_in_namespace(&kv.key));
+        let selected = kvs.into_iter().filter(|kv| filter.is_in_namespace(&kv.key));
         state.extend(selected.map(|kv| (kv.key.clone(), kv)));
     }
 
@@ -264,15 +264,15 @@ fn state(
 /// Writes the selected objects as of `at`, or as of the newest revision.
 pub fn show(
     data: &Path,
-    selection: Selection<'_>,
+    filter: KeyFilter<'_>,
     at: Option<&str>,
     form: Encoding,
     out: &mut impl Write,
 ) -> Result<Matched, Error> {
     let past = past(data)?;
     let at = at.map_or(Ok(past.newest()), |at| resolve(&past, at))?;
-    let ranges = ranges(selection.keys);
-    let kvs = state(&past, selection, at)?;
+    let ranges = ranges(filter.keys);
+    let kvs = state(&past, filter, at)?;
 
     let mut matched = vec![false; ranges.len()];
     // A later revision marks a Lease whose renewals have expired: see `state`.
@@ -302,16 +302,16 @@ fn object(kv: &KeyValue) -> Option<Value> {
 /// Writes the field-level differences between the two ends of the range `at`.
 pub fn diff(
     data: &Path,
-    selection: Selection<'_>,
+    filter: KeyFilter<'_>,
     at: &str,
     managed: ManagedFields,
     out: &mut impl Write,
 ) -> Result<Matched, Error> {
     let past = past(data)?;
     let (from, to) = resolve_range(&past, at)?;
-    let ranges = ranges(selection.keys);
-    let mut before = state(&past, selection, from)?;
-    let after = state(&past, selection, to)?;
+    let ranges = ranges(filter.keys);
+    let mut before = state(&past, filter, from)?;
+    let after = state(&past, filter, to)?;
 
     let mut matched = vec![false; ranges.len()];
     for (key, new) in &after {
