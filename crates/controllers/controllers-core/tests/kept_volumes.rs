@@ -101,11 +101,9 @@ fn expired_volume_stays_until_its_node_has_removed_the_directory() {
     assert_eq!(node_annotation(&sim, NODE_KEPT), "");
 }
 
-#[test]
-fn restart_without_history_purges_the_kept_volumes() {
-    let mut sim = with_kept_volume();
+fn restart(sim: &mut Sim, retention: Duration) {
     let config =
-        Config { kinds: kinds(), kept_volume_retention: Some(Duration::ZERO), ..Config::default() };
+        Config { kinds: kinds(), kept_volume_retention: Some(retention), ..Config::default() };
     let mut controllers = knarr_controllers_core::enabled_controllers(&config);
     controllers.retain(|controller| controller.name == "local-path-provisioner");
 
@@ -113,8 +111,27 @@ fn restart_without_history_purges_the_kept_volumes() {
     for resource in sim.engine.resources() {
         sim.engine.handle(resource, &Change::Synced(1));
     }
-    annotate_first(&mut sim, "nodes", "listed", "again");
-    annotate_first(&mut sim, "persistentvolumes", "listed", "again");
+    let now = sim.now.to_string();
+    annotate_first(sim, "nodes", "listed", &now);
+    annotate_first(sim, "persistentvolumes", "listed", &now);
+}
+
+#[test]
+fn volume_that_expired_before_the_start_is_kept_once_more() {
+    let mut sim = with_kept_volume();
+
+    for expected in [true, false] {
+        sim.now += SignedDuration::from_hours(100);
+        restart(&mut sim, Duration::from_hours(24));
+        pass_hours(&mut sim, 23);
+        assert_eq!(is_kept(&first_volume(&sim)), expected);
+    }
+}
+
+#[test]
+fn restart_without_history_purges_the_kept_volumes() {
+    let mut sim = with_kept_volume();
+    restart(&mut sim, Duration::ZERO);
 
     assert_eq!(node_annotation(&sim, LOCAL_VOLUMES_RELEASED), "pvc-b");
 }

@@ -4,6 +4,7 @@
 //! watchers see them as changes, and revisions keep increasing.
 
 pub mod effect;
+mod kept_volumes;
 mod removed_pods;
 
 use std::sync::{Arc, OnceLock, Weak};
@@ -214,8 +215,10 @@ impl Rollback<'_> {
                 decrypted_state(items, keys.as_deref()).expect("a state is made of its own items");
             let revert = now.revert(&then, &Objects, max_bytes);
             let effect = Effect::of(&revert, &now, &then);
+
             let mut txns = removed_pods::annotate(&revert.txns, &now, max_bytes);
             txns.extend(revert.txns);
+            kept_volumes::renew(&mut txns, jiff::Timestamp::now());
             (now.revision(), txns, effect)
         };
         spawn_blocking(compare).await.map_err(|_| StoreError::Closed)

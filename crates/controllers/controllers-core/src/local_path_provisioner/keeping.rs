@@ -24,6 +24,8 @@ use crate::api;
 use crate::csi::with_finalizer;
 use crate::persistent_volume::is_still_released;
 
+/// A PersistentVolume's annotation: equals [`KEPT_SINCE`] if the retention began a second time.
+const RENEWED: &str = "local-path.knarr.io/renewed";
 const DEFAULT_RETENTION: Duration = Duration::from_hours(24);
 /// The longest wait before an expiry is checked again, since the clock may step.
 const RECHECK: Duration = Duration::from_hours(1);
@@ -70,15 +72,22 @@ pub(super) fn begin(cache: &InformerCache, volume: &CachedObject, ctx: &Ctx<'_>)
     let setting_of = |object: &CachedObject| annotation(object, KEEP_DELETED).parse::<bool>().ok();
     let cluster_default = || setting_of(cache.get(NAMESPACES, &ObjectKey::new("", "kube-system"))?);
     let is_wanted = setting_of(volume).or(ctx.config.keep_deleted_volumes).or_else(cluster_default);
+    if is_wanted != Some(true) {
+        return None;
+    }
 
+    keep(volume, with_finalizer(volume, FINALIZER), ctx)
+}
+
+/// Writes `tree` with a retention that begins now; `None` if the retention is zero.
+fn keep(volume: &CachedObject, mut tree: Value, ctx: &Ctx<'_>) -> Option<Plan> {
     let retention = ctx.config.kept_volume_retention.unwrap_or(DEFAULT_RETENTION);
-    if is_wanted != Some(true) || retention.is_zero() {
+    if retention.is_zero() {
         return None;
     }
 
     let until = format!("{:.0}", ctx.now.checked_add(retention).unwrap_or(Timestamp::MAX));
     let message = format!("Keeping the data until {until}; delete this volume to purge it");
-    let mut tree = with_finalizer(volume, FINALIZER);
     tree["metadata"]["annotations"][KEPT_SINCE] = ctx.now.to_string().into();
     tree["metadata"]["annotations"][KEPT_UNTIL] = until.into();
 
@@ -109,6 +118,14 @@ pub(super) fn expire(volume: &CachedObject, ctx: &Ctx<'_>) -> Plan {
 
     if now < until {
         return Plan::none().again_after(now.duration_until(until).unsigned_abs().min(RECHECK));
+    }
+
+    // The state may come from an old backup, and the volume may have been in use since.
+    if until < ctx.since && annotation(volume, RENEWED) != annotation(volume, KEPT_SINCE) {
+        tree["metadata"]["annotations"][RENEWED] = now.to_string().into();
+        if let Some(plan) = keep(volume, tree, ctx) {
+            return plan;
+        }
     }
     Plan::writes([purge(volume)].into())
 }

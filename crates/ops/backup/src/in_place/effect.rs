@@ -9,6 +9,8 @@ use knarr_pod_api_core::kept_volumes::is_kept;
 use knarr_store::mvcc::{Keyspace, Op, Revert, Revision};
 use serde::{Deserialize, Serialize};
 
+use super::kept_volumes::VOLUMES;
+
 /// The outcome of a restore or of its preview.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -55,7 +57,7 @@ impl Effect {
             };
 
             effect.resources.entry(resource(key)).or_default()[column] += 1;
-            if key.starts_with(b"/registry/persistentvolumes/") {
+            if key.starts_with(VOLUMES) {
                 let current = get(now, key).map(|kv| kv.value);
                 let restored = get(then, key).map(|kv| kv.value);
                 effect.add_volume(current.as_deref(), restored.as_deref());
