@@ -17,6 +17,8 @@ use crate::{Code, Finding, Object, Snapshot, Target, disruption, items, owners, 
 /// Explains one kind of rejection, if the message is of that kind.
 type Refusal = fn(&str, &Snapshot) -> Option<Finding>;
 
+const FAILS_CLOSED: &str = "could not be called and fails closed";
+
 const AUTHORIZATION: [Refusal; 2] = [escalation, authorization];
 const ADMISSION: [Refusal; 7] =
     [conversion, quota, unspecified, pod_security, webhook, policy, limit_range];
@@ -129,8 +131,7 @@ fn pod_security(message: &str, _: &Snapshot) -> Option<Finding> {
 fn webhook(message: &str, cluster: &Snapshot) -> Option<Finding> {
     let name = between(message, "webhook \"", "\"")?;
     let has_failed = message.contains("failed calling webhook");
-    let outcome =
-        if has_failed { "could not be called and fails closed" } else { "denied the request" };
+    let outcome = if has_failed { FAILS_CLOSED } else { "denied the request" };
 
     let reason = message.split_once(&format!("\"{name}\"")).map_or("", |(_, rest)| rest);
     let reason = reason.trim_start_matches(" denied the request").trim_start_matches(':').trim();
@@ -150,9 +151,15 @@ fn webhook(message: &str, cluster: &Snapshot) -> Option<Finding> {
         }
     }
 
-    let code = if has_failed { Code::WebhookCallFailed } else { Code::WebhookDenied };
-    let finding = Finding::new(code, format!("webhook {name} {outcome}"));
+    // Released scripts expect this code for a failed call too.
+    let finding = Finding::new(Code::WebhookDenied, format!("webhook {name} {outcome}"));
     Some(finding.because(reason).because(backends))
+}
+
+/// Whether a finding is about a webhook that gave no verdict.
+pub(crate) fn is_failed_call(finding: &Finding) -> bool {
+    finding.code == Code::WebhookCallFailed
+        || (finding.code == Code::WebhookDenied && finding.text.ends_with(FAILS_CLOSED))
 }
 
 /// Follows `conversion webhook for GROUP/VERSION, Kind=KIND failed` to the kind's definition.

@@ -1,6 +1,6 @@
 //! The reference page of the codes lists every code. A renamed code shows as a change of that page.
 
-use knarr_diagnosis_core::{CODES, Role};
+use knarr_diagnosis_core::{CODES, Role, Snapshot, denied};
 use knarr_test_runner::{golden, test_path};
 
 const INTRODUCTION: &str = "# Codes of `knarr why`
@@ -23,4 +23,11 @@ fn reference_page_lists_every_code() {
 
     let page = test_path!("../../../../docs/reference/why-codes.md");
     golden::check(&page, &(INTRODUCTION.to_owned() + &tables.concat()));
+}
+
+#[test]
+fn failed_webhook_call_keeps_its_released_code() {
+    let message = r#"failed calling webhook "a.example.com": connection refused"#;
+    let finding = denied(message, &Snapshot::new(jiff::Timestamp::UNIX_EPOCH)).unwrap();
+    assert_eq!(finding.code.name(), "WebhookDenied");
 }

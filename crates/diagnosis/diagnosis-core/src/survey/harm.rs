@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use knarr_json_core::Value;
 
 use super::Case;
-use crate::{Code, items, text};
+use crate::{Code, denied, items, text};
 
 /// What a problem impairs, the worst first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,7 +18,8 @@ pub(super) enum Harm {
 
 impl Harm {
     pub(super) fn of(case: &Case) -> Self {
-        if case.finding.has(&[Code::WebhookCallFailed, Code::GatewayUnavailable]) {
+        let has_failed_call = case.finding.flattened().into_iter().any(denied::is_failed_call);
+        if has_failed_call || case.finding.has(&[Code::GatewayUnavailable]) {
             return Self::Cluster;
         }
         if matches!(case.finding.code, Code::Terminating | Code::EvictionBlocked) {
