@@ -213,11 +213,7 @@ impl Proxy {
         }
 
         let origin = request.headers().get(ORIGIN).cloned();
-        let uri = request.uri().clone();
         let result = self.check_and_forward(verdict, request).await;
-        if let Some(fault) = self.fault(verdict, &uri, &result) {
-            rejections::note_fault(verdict.rule().route.as_ref(), fault);
-        }
         let result = result.inspect_err(|it| rejections::note(verdict.rule().route.as_ref(), *it));
         let mut response = result.unwrap_or_else(|(code, message)| answer(code, message));
 
@@ -235,21 +231,14 @@ impl Proxy {
         &self,
         verdict: &Verdict,
         uri: &Uri,
-        result: &Result<Response<ResponseBody>, Refusal>,
+        response: &Response<Answer>,
     ) -> Option<ResponseFault> {
-        let response = match result {
-            Ok(response) if matches!(response.body(), Either::Left(_)) => response,
-            Err((code, _)) if *code == StatusCode::BAD_GATEWAY => {
-                return Some(ResponseFault::BadGateway);
-            }
-            _ => return None,
-        };
         if response.status().is_server_error() {
             return Some(ResponseFault::ServerError);
         }
 
         // With a new cookie, the next request differs.
-        if !response.status().is_redirection() || response.headers().contains_key("set-cookie") {
+        if !response.status().is_redirection() || response.headers().contains_key(SET_COOKIE) {
             return None;
         }
         let location = response.headers().get(LOCATION)?.to_str().ok()?;
@@ -445,7 +434,8 @@ impl Proxy {
 
         let upgrade_protocol = remove_hop_by_hop(&mut head.headers);
         self.put_forwarding_headers(verdict, &mut head.headers);
-        head.uri = origin_form(&head.uri);
+        let client_uri = head.uri;
+        head.uri = origin_form(&client_uri);
 
         let mut admission = Admission::default();
         // Boxed, so that requests without checks do not carry their state.
@@ -472,6 +462,9 @@ impl Proxy {
         request_permit.attach(&mut response)?;
         for cookie in admission.cookies {
             response.headers_mut().append(SET_COOKIE, cookie);
+        }
+        if let Some(fault) = self.fault(verdict, &client_uri, &response) {
+            rejections::note_fault(verdict.rule().route.as_ref(), fault);
         }
 
         let answer = response.body_mut();
