@@ -54,7 +54,8 @@ const REQUIRED: &[&str] = &[
     "Valid",
 ];
 /// Words in the condition types and phases that a user may have asked for.
-const DELIBERATE: &[&str] = &["Paused", "Suspended"];
+const DELIBERATE: &[&str] =
+    &["Disabled", "Hibernated", "Hibernating", "Idle", "Paused", "Stopped", "Suspended"];
 /// Lists in a status whose items have conditions: the list, the word for an item, and its name.
 const NESTED: [(&str, &str, &str); 4] = [
     ("/status/parents", "parent", "/parentRef/name"),
@@ -71,7 +72,7 @@ pub(crate) fn unmet(object: &Object<'_>) -> Vec<Finding> {
 }
 
 /// Whether the condition that sums up an object's state is true.
-pub(crate) fn reports_ready(object: &Object<'_>) -> bool {
+fn reports_ready(object: &Object<'_>) -> bool {
     let summary = object.condition("Ready").or_else(|| object.condition("Available"));
     summary.is_some_and(|it| it["status"] == "True")
 }
@@ -120,13 +121,16 @@ fn has_word(name: &str, words: &[&str]) -> bool {
     })
 }
 
-fn is_negative(name: &str) -> bool {
+/// Whether a condition type, reason or phase names a failure.
+pub(crate) fn is_negative(name: &str) -> bool {
     let is_negated = name.starts_with("No") && name[2..].starts_with(char::is_uppercase);
     has_word(name, NEGATIVE) && !is_negated
 }
 
 fn of(status: &Value) -> impl Iterator<Item = Finding> {
-    items(status, "/conditions").filter(|it| is_unmet(it)).map(describe)
+    let unmet = items(status, "/conditions").filter(|it| is_unmet(it));
+    // Listeners with overlapping host names or certificates still serve.
+    unmet.map(|it| describe(it).suspicion_if(it["type"] == "OverlappingTLSConfig"))
 }
 
 fn is_unmet(condition: &Value) -> bool {

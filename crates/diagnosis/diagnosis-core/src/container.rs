@@ -16,6 +16,8 @@ pub(crate) const RESTART_MINUTES: i64 = 10;
 
 /// A run of this length that ends without an error has probably done its work.
 const RECYCLE_SECONDS: i64 = 60;
+/// A run that fails within this time has failed to start.
+const START_SECONDS: i64 = 30;
 
 const EXIT_CODES: [(i64, &str); 5] = [
     (126, "the command is not executable"),
@@ -116,6 +118,10 @@ impl<'a> Container<'a> {
 
         let works = self.status["ready"] == true && self.has_restarted(cluster);
         let awaits_restart = !self.is_running() && !self.is_waiting();
+        if works && let Some(recovered) = self.recovered(cluster) {
+            let problem = inspection::of_working(self, has_pod_facts, cluster);
+            return problem.filter(|it| !it.is_suspicion).or(Some(recovered));
+        }
         if (works || awaits_restart)
             && let Some(recycled) = self.recycled(cluster)
         {
@@ -158,6 +164,18 @@ impl<'a> Container<'a> {
     fn last_run(&self) -> Option<(Timestamp, Timestamp)> {
         let exit = self.last_exit();
         Some((text(exit, "/startedAt").parse().ok()?, text(exit, "/finishedAt").parse().ok()?))
+    }
+
+    /// A failed start, as before its database was up, that the running instance has long outlasted.
+    fn recovered(&self, cluster: &Snapshot) -> Option<Finding> {
+        let (started, finished) = self.last_run()?;
+        let restarted: Timestamp = text(self.status, "/state/running/startedAt").parse().ok()?;
+        let failed_after = finished.duration_since(started).as_secs();
+        let uptime = cluster.now.duration_since(restarted).as_secs();
+
+        let has_recovered = failed_after < START_SECONDS && uptime >= 2 * START_SECONDS;
+        (has_recovered && self.last_exit()["reason"] != "OOMKilled")
+            .then(|| self.explain_last_exit(cluster).suspicion())
     }
 
     /// A worker that ends itself after some time, to be started afresh.

@@ -53,7 +53,7 @@ pub(crate) fn claim(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
             return Some(finding.because([unscheduled]));
         }
     }
-    Some(finding.because([Finding::detail("it is allocated once a Pod uses it")]))
+    finding.because([Finding::detail("it is allocated once a Pod uses it").suspicion()]).if_caused()
 }
 
 fn uses_claim(pod: &Object<'_>, name: &str) -> bool {

@@ -62,6 +62,8 @@ pub(crate) fn route(route: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let proxy =
         if is_served_by_knarr && route.kind != "udproute" { Proxy::Knarr } else { Proxy::Other };
     let backends = route.list("/spec/rules").flat_map(|rule| items(rule, "/backendRefs"));
+    // A backend with weight 0, such as the idle side of a blue-green pair, gets no requests.
+    let backends = backends.filter(|it| it["weight"] != 0);
     for backend in backends.filter(|it| field_or(it, "/kind", "Service") == "Service") {
         let namespace = field_or(backend, "/namespace", route.namespace());
         let name = text(backend, "/name");

@@ -14,6 +14,7 @@ use knarr_ingress_annotations_core::{
 use knarr_json_core::Value;
 
 use crate::credentials::{covers, key_pair};
+use crate::demand::is_canary;
 use crate::finding::{abbreviated_list, quoted};
 use crate::ingress_backends::{self, MAX_ROUTES, NGINX, Proxy, routes};
 use crate::object::{pairs, strings};
@@ -116,10 +117,12 @@ fn summarize(
         "is served without some of its annotations"
     };
 
-    let annotations = review.refusal().into_iter().chain(review.warning());
+    let refused = review.refusal().map(|it| Finding::new(Code::InvalidAnnotation, it));
+    let ignored = review.warning().map(|it| Finding::new(Code::InvalidAnnotation, it).suspicion());
     ingress
         .finding(Code::RequestsNotServed, summary)
-        .because(annotations.map(|it| Finding::new(Code::InvalidAnnotation, it)))
+        .because(refused)
+        .because(ignored)
         .because(causes)
         .because(lost)
         .if_caused()
@@ -362,8 +365,6 @@ fn duplicate_path(
     path: &Value,
     others: &[Object<'_>],
 ) -> Option<Finding> {
-    let is_canary =
-        |it: &Object<'_>| it.at("/metadata/annotations")[format!("{NGINX}/canary")] == "true";
     let rank =
         |it: &Object<'_>| format!("{} {}", it.text("/metadata/creationTimestamp"), it.name());
     let conflicts = |(other_host, other): (&str, &Value)| {

@@ -60,7 +60,7 @@ pub(crate) fn backend_problems(
             continue;
         }
         if seen.len() > MAX_ROUTES {
-            causes.push(Finding::detail(format!("only {MAX_ROUTES} of its backends were checked")));
+            cluster.note_unchecked(format!("backends beyond the first {MAX_ROUTES} of an Ingress"));
             break;
         }
 

@@ -6,37 +6,57 @@
 use alloc::format;
 use alloc::vec::Vec;
 
-use knarr_ingress_annotations_core::INGRESSES;
-
-use crate::ingress_backends::routes;
-use crate::object::pairs;
 use crate::workloads::replicas_of;
-use crate::{
-    CODES, Code, Finding, Object, Role, SERVICES, Snapshot, disruption, pod, text, traffic,
-};
+use crate::{CODES, Code, Finding, Object, Role, SERVICES, Snapshot, demand, disruption, jobs};
 
 /// The annotation with the codes that are not reported for an object, separated by commas.
 const INTENDED: &str = "why.knarr.io/intended";
 /// How long after its deletion timestamp an object counts as stuck.
 const DELETION_MINUTES: i64 = 1;
+/// Kinds that have no effect until something uses them. Harm shows in the object that does.
+const PASSIVE_KINDS: [&str; 9] = [
+    "clusterrole",
+    "clusterrolebinding",
+    "csidriver",
+    "lease",
+    "resourceclaimtemplate",
+    "role",
+    "rolebinding",
+    "runtimeclass",
+    "serviceaccount",
+];
 
 /// Makes an object's finding a suspicion if nothing in it shows harm.
 pub(crate) fn weigh(object: &Object<'_>, finding: Finding, cluster: &Snapshot) -> Option<Finding> {
     let mut finding = without_intended(object, finding, cluster)?;
-    let is_newly_deleted = object.is_deleting()
-        && cluster.is_recent(object.text("/metadata/deletionTimestamp"), DELETION_MINUTES);
-    // Charts ship DaemonSets for hardware and systems that a cluster may not have.
-    let needs_no_daemon = object.kind == "daemonset"
-        && finding.has(&[Code::NodeLabelsMismatch])
-        && object.count("/status/desiredNumberScheduled") == 0;
 
-    if is_newly_deleted || needs_no_daemon || is_harmless(object, &finding, cluster) {
+    let shows_no_harm = if object.is_deleting() {
+        cluster.is_recent(object.text("/metadata/deletionTimestamp"), DELETION_MINUTES)
+    } else {
+        is_unused(object, &finding, cluster) || is_harmless(object, &finding, cluster)
+    };
+    if shows_no_harm {
         demote(&mut finding);
     }
     Some(finding)
 }
 
-fn demote(finding: &mut Finding) {
+/// Whether nothing is known to depend on an object.
+fn is_unused(object: &Object<'_>, finding: &Finding, cluster: &Snapshot) -> bool {
+    match object.kind {
+        // Charts ship DaemonSets for hardware and systems that a cluster may not have.
+        "daemonset" => {
+            finding.has(&[Code::NodeLabelsMismatch])
+                && object.count("/status/desiredNumberScheduled") == 0
+        }
+        "job" => finding.code == Code::JobFailed && jobs::is_superseded(object, cluster),
+        // A custom kind may have the same name, and is judged by its conditions.
+        kind => PASSIVE_KINDS.contains(&kind) && !finding.has(&[Code::Condition]),
+    }
+}
+
+/// Makes a finding a suspicion, down to its first causes.
+pub(crate) fn demote(finding: &mut Finding) {
     if !finding.is_suspicion && finding.code.role() == Role::Symptom {
         finding.causes.iter_mut().filter(|it| it.code != Code::Hint).for_each(demote);
     }
@@ -56,7 +76,11 @@ fn is_harmless(object: &Object<'_>, finding: &Finding, cluster: &Snapshot) -> bo
 /// Whether a cause only restates a setting. Its harm, such as a rejected Pod, is another cause.
 fn may_be_deliberate(object: &Object<'_>, cause: &Finding, cluster: &Snapshot) -> bool {
     match (object.kind, cause.code) {
-        (_, Code::ScaledToZero)
+        (_, Code::ScaledToZero | Code::AtMaxReplicas | Code::NoServedVersion)
+        | (_, Code::PolicyNotBound | Code::UnusableStorageClass)
+        | ("cronjob", Code::ScheduleNeverOccurs | Code::WarningEvent)
+        | ("ingress", Code::SelfSignedCertificate | Code::TlsHostMismatch)
+        | ("persistentvolumeclaim", Code::WrongUnit)
         | ("node", Code::NodeCordoned)
         | ("resourcequota", Code::QuotaExceeded)
         | ("statefulset" | "daemonset", Code::UpdateHeld)
@@ -71,32 +95,41 @@ fn may_be_deliberate(object: &Object<'_>, cause: &Finding, cluster: &Snapshot) -
         ("poddisruptionbudget", Code::BudgetExhausted) => {
             cause.causes.is_empty() && !disruption::blocks_drain(object, cluster)
         }
-        ("service", Code::SelectorMatchesNothing) => {
-            let is_idle = cause.has(&[Code::ScaledToZero])
-                || (cause.cause().code == cause.code && is_standby(object, cluster));
-            is_idle && !is_published(object, cluster)
+        ("cronjob", Code::RunOverdue) => cause.has(&[Code::PreviousJobRunning]),
+        ("horizontalpodautoscaler", Code::Condition) => {
+            cause.text.starts_with("not ScalingActive: ScalingDisabled")
         }
-        _ => false,
+        ("persistentvolume", Code::VolumeReleased) => !cause.has(&[Code::WarningEvent]),
+        _ => has_no_clients(object, cause, cluster),
     }
 }
 
-/// Whether a Service is for a role that no Pod has now: another Service reaches Ready Pods with a
-/// part of its labels.
-fn is_standby(service: &Object<'_>, cluster: &Snapshot) -> bool {
-    let shares_label = |pod: &Object<'_>| {
-        pairs(service.at("/spec/selector")).any(|(key, value)| pod.labels()[key] == value)
-    };
-    let services = cluster.objects(SERVICES, service.namespace());
-    let mut served = services.filter_map(|it| traffic::selected(&it, cluster)).flatten();
+/// Whether a cause closes a path that no client is known to take.
+fn has_no_clients(object: &Object<'_>, cause: &Finding, cluster: &Snapshot) -> bool {
+    // Otherwise a workload has failed to provide the Pods.
+    let wants_no_pods = cause.has(&[Code::ScaledToZero]) || cause.cause().code == cause.code;
+    let is_closed_port = cause.objects.first().is_some_and(|it| it.kind == "networkpolicy");
 
-    traffic::selected(service, cluster).is_some_and(|pods| pods.is_empty())
-        && served.any(|it| pod::is_ready(&it) && shares_label(&it))
-}
-
-fn is_published(service: &Object<'_>, cluster: &Snapshot) -> bool {
-    let mut paths = cluster.objects(INGRESSES, service.namespace()).flat_map(|it| routes(&it));
-    matches!(service.text("/spec/type"), "LoadBalancer" | "NodePort")
-        || paths.any(|(_, path)| text(path, "/backend/service/name") == service.name())
+    match (object.kind, cause.code) {
+        ("service", Code::SelectorMatchesNothing) => {
+            wants_no_pods
+                && !demand::is_published(object, cluster)
+                && (cause.has(&[Code::ScaledToZero]) || !demand::misses_its_pods(object, cluster))
+        }
+        ("service", Code::NoEndpoints) => {
+            cause.causes.is_empty() && !demand::is_published(object, cluster)
+        }
+        ("service" | "networkpolicy", Code::PolicyDenies) => {
+            is_closed_port && !demand::has_dropped_clients(object, cluster)
+        }
+        ("ingress", Code::SelectorMatchesNothing) => wants_no_pods && demand::is_canary(object),
+        ("endpoints" | "endpointslice", Code::NoEndpoints) => cause.causes.iter().all(|finding| {
+            let name = finding.objects.first().map_or("", |it| it.name.as_str());
+            let service = cluster.find(SERVICES, object.namespace(), name);
+            service.is_some_and(|it| finding.is_suspicion || is_harmless(&it, finding, cluster))
+        }),
+        _ => false,
+    }
 }
 
 /// Removes the findings that the object's annotation marks as intended, and notes that it did.

@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::vec::Vec;
 
-use knarr_api_core::encoded;
+use knarr_api_core::{Resource, encoded};
 use knarr_cron_core::{Schedule, time_zone};
 
 use crate::workloads::{JOBS, of_pods};
@@ -11,6 +11,8 @@ use crate::{
     Answer, Code, Finding, Object, PODS, Snapshot, container, dependencies, events, inspection,
     items, owners, pod, quantities, text,
 };
+
+const CRON_JOBS: Resource = Resource::new("batch/v1", "cronjobs");
 
 fn suspended(object: &Object<'_>) -> Option<Finding> {
     object.is("/spec/suspend").then(|| {
@@ -23,6 +25,19 @@ fn suspended(object: &Object<'_>) -> Option<Finding> {
 
 fn is_finished(job: &Object<'_>) -> bool {
     ["Complete", "Failed"].iter().any(|kind| job.condition_is(kind, "True").is_some())
+}
+
+/// Whether a Job's CronJob has succeeded since the Job failed. It keeps the Job as a record.
+pub(crate) fn is_superseded(job: &Object<'_>, cluster: &Snapshot) -> bool {
+    let owner = job.controller();
+    let Some(failure) = job.condition("Failed").filter(|_| owner["kind"] == "CronJob") else {
+        return false;
+    };
+
+    let cron = cluster.find(CRON_JOBS, job.namespace(), text(owner, "/name"));
+    cron.is_some_and(|it| {
+        it.text("/status/lastSuccessfulTime") > text(failure, "/lastTransitionTime")
+    })
 }
 
 /// The problem of a Job; `None` if it is complete or runs normally.

@@ -5,6 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::LabelSelector;
+use knarr_gostd_core::spelling;
 use knarr_json_core::Value;
 
 use crate::object::{pairs, strings};
@@ -72,6 +73,15 @@ fn compare_all(wanted: &[(&str, &str)], labels: &Value) -> (u32, Vec<String>) {
         differences.extend(difference);
     }
     (total, differences)
+}
+
+/// Whether some labels have a wanted one, perhaps misspelled or under another key.
+pub(crate) fn has_similar(key: &str, value: &str, labels: &Value) -> bool {
+    let Some(actual) = labels[key].as_str() else {
+        return pairs(labels).any(|(_, other)| other == value);
+    };
+    // A longer name, such as `web-worker` for `web`, is usually another workload's.
+    actual == value || spelling::nearest(value, [actual]).is_some()
 }
 
 /// How similar some labels are to a wanted one, and how they differ.

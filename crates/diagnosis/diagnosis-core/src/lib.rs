@@ -26,6 +26,7 @@ mod connection;
 mod container;
 mod credentials;
 mod deletion;
+mod demand;
 mod denied;
 mod dependencies;
 mod devices;
@@ -297,7 +298,9 @@ pub(crate) fn explain(resource: &str, object: &Object<'_>, cluster: &Snapshot) -
 
     match from_conditions {
         // An unmet condition proves a problem, so it outranks a suspicion.
-        Some(unready) if from_kind.is_suspicion => Some(unready.because(from_kind.causes)),
+        Some(unready) if from_kind.is_suspicion && !unready.is_suspicion => {
+            Some(unready.because(from_kind.causes))
+        }
         _ => Some(from_kind),
     }
 }
@@ -312,9 +315,9 @@ fn explain_unknown_kind(object: &Object<'_>, cluster: &Snapshot) -> Option<Findi
         (false, true) => "has recent Warning Events",
     };
 
-    let is_ready = conditions::reports_ready(object);
+    // An Event outlasts the failure that it reports.
     let warnings = events::warnings(object, cluster).into_iter();
-    let warnings = warnings.map(|it| it.suspicion_if(is_ready));
+    let warnings = warnings.map(|it| it.suspicion_if(!is_unready));
     let awaited = if is_unready { owners::awaited(object, cluster) } else { Vec::new() };
 
     let finding = object.finding(Code::NotReady, summary);

@@ -10,13 +10,15 @@ use knarr_api_core::{LabelSelector, ObjectKey, Resource};
 use crate::references::alternatives;
 use crate::snapshot::Unknown;
 use crate::{
-    Answer, Code, FACTS, Finding, NODES, Object, Snapshot, disruption, labels, node_paths,
-    quantities, text,
+    Answer, Code, FACTS, Finding, NODES, Object, Snapshot, conditions, disruption, labels,
+    node_paths, quantities, text,
 };
 
 pub(crate) const RUNTIME_CLASSES: Resource = Resource::new("node.k8s.io/v1", "runtimeclasses");
 const NODE_METRICS: Resource = Resource::new("metrics.k8s.io/v1beta1", "nodes");
 const SATURATED_PERCENT: i64 = 90;
+/// Words in the condition types of node-problem-detector. Other agents add informational types.
+const FAULTS: [&str; 4] = ["Corrupt", "Deadlock", "Frequent", "Readonly"];
 
 /// The Node of a server, where the gateway runs; or else any Node.
 pub(crate) fn server(cluster: &Snapshot) -> Result<Object<'_>, Unknown> {
@@ -58,7 +60,11 @@ pub(crate) fn explain(node: &Object<'_>, cluster: &Snapshot) -> Option<Finding> 
         it["status"] == "True" && !kind.ends_with("Ready") && kind != "EtcdIsVoter"
     });
     let pressure = problems.map(|it| {
-        Finding::new(Code::NodePressure, format!("{}: {}", text(it, "/type"), text(it, "/message")))
+        let kind = text(it, "/type");
+        let is_fault =
+            conditions::is_negative(kind) || FAULTS.iter().any(|word| kind.contains(word));
+        Finding::new(Code::NodePressure, format!("{kind}: {}", text(it, "/message")))
+            .suspicion_if(!is_fault)
     });
 
     let load = if readiness.is_none() { saturation(node.name(), cluster) } else { None };

@@ -208,7 +208,9 @@ fn environment_problems(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
 
     let name = pod.text("/spec/serviceAccountName");
     if let Some(account) = cluster.find(SERVICE_ACCOUNTS, pod.namespace(), name) {
-        let bindings = rbac::bindings_of(&account, cluster);
+        // The Pod may never call the API. A logged denial has its own finding.
+        let mut bindings = rbac::bindings_of(&account, cluster);
+        bindings.iter_mut().for_each(intent::demote);
         causes.extend(
             account
                 .finding(Code::Misconfigured, "may lack permissions")

@@ -45,11 +45,21 @@ pub(crate) fn check(
         }
         (Some((pod, problem)), None) => not_served(service, port, pod, problem, cluster),
         (None, _) if has_unknown => undeclared(port, pods)
+            .map(|it| weigh_undeclared(it, port))
             .or_else(|| loopback_in_command(port, pods.first()?))
             .or_else(|| partly_declared(port, &sample)),
         (None, _) if is_headless => None,
         (None, _) => unrelated(&sample),
     }
+}
+
+/// A process can listen on an undeclared port, and a Pod without a named port gets no connections.
+fn weigh_undeclared(finding: Finding, port: &Value) -> Finding {
+    let is_uncertain = match finding.code {
+        Code::WrongTargetPort => ports::target(port).is_number(),
+        code => code == Code::SelectorTooBroad,
+    };
+    finding.suspicion_if(is_uncertain)
 }
 
 /// Whether a sample of Pods listens on the target of a Service port.

@@ -147,7 +147,7 @@ fn service_name_problem(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     // or if another Service was probably meant.
     let other_service = other_headless_service(set, cluster);
     if has_hint {
-        return Some(finding);
+        return Some(finding.suspicion_if(unready.is_none()));
     }
 
     let pod_problem = unready.and_then(|pod| pod::explain(&pod, cluster));
@@ -268,7 +268,9 @@ pub(crate) fn grouped(pods: &[Object<'_>], cluster: &Snapshot) -> Vec<Finding> {
 
     let skipped = unchecked.len();
     if skipped > 0 {
-        findings.push(Finding::detail(format!("{skipped} more Pods were not checked")));
+        let is_suspicion = findings.iter().all(|it| it.is_suspicion);
+        let note = Finding::detail(format!("{skipped} more Pods were not checked"));
+        findings.push(note.suspicion_if(is_suspicion));
     }
     findings
 }

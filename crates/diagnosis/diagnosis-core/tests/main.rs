@@ -4,6 +4,7 @@
 mod bisect;
 mod codes;
 mod golden;
+mod harm;
 mod hostile;
 mod projection;
 mod relevance;

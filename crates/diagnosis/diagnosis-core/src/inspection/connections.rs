@@ -57,8 +57,13 @@ impl Use {
 
 pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
     let uses = uses(inspection);
-    let mut findings: Vec<Finding> =
-        uses.iter().filter_map(|used| follow(inspection, used)).collect();
+    let followed = uses.iter().filter_map(|used| {
+        let finding = follow(inspection, used)?;
+        // A working program may never use an address in its configuration.
+        Some(finding.suspicion_if(!inspection.is_failing && !may_have_failed(inspection, used)))
+    });
+
+    let mut findings: Vec<Finding> = followed.collect();
     findings.dedup_by(|a, b| a.code == b.code && a.objects == b.objects && a.causes == b.causes);
 
     let has_denial = findings.iter().any(|cause| cause.has(&[Code::PolicyDenies]));

@@ -1,0 +1,58 @@
+//! Looks for evidence that a Service is needed. Charts and operators create many that are not.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_ingress_annotations_core::INGRESSES;
+
+use crate::ingress_backends::{NGINX, routes};
+use crate::object::pairs;
+use crate::{Object, PODS, SERVICES, Snapshot, facts, gateway_service, labels, pod, text, traffic};
+
+/// The number of Pods whose dropped connections are read.
+const MAX_PODS: usize = 10;
+
+/// Whether a Service is offered outside the cluster, or is one of the cluster's own.
+pub(crate) fn is_published(service: &Object<'_>, cluster: &Snapshot) -> bool {
+    let is_api = (service.namespace(), service.name()) == ("default", "kubernetes");
+    let is_exposed = matches!(service.text("/spec/type"), "LoadBalancer" | "NodePort");
+    if is_api || is_exposed || gateway_service::is_gateway(service) {
+        return true;
+    }
+
+    let ingresses = cluster.objects(INGRESSES, service.namespace());
+    let mut paths = ingresses.filter(|it| !is_canary(it)).flat_map(|it| routes(&it));
+    paths.any(|(_, path)| text(path, "/backend/service/name") == service.name())
+}
+
+/// Whether an Ingress is a canary. Its primary gets its requests while it has no endpoints.
+pub(crate) fn is_canary(ingress: &Object<'_>) -> bool {
+    ingress.at("/metadata/annotations")[format!("{NGINX}/canary")] == "true"
+}
+
+/// Whether a Pod that no Service selects has nearly the selector's labels, or has the Service's
+/// name as the value of one that differs.
+pub(crate) fn misses_its_pods(service: &Object<'_>, cluster: &Snapshot) -> bool {
+    let services: Vec<_> = cluster.objects(SERVICES, service.namespace()).collect();
+    let pods = cluster.objects(PODS, service.namespace()).filter(pod::is_active);
+    let mut unselected = pods.filter(|pod| !services.iter().any(|it| traffic::selects(it, pod)));
+
+    unselected.any(|pod| {
+        pairs(service.at("/spec/selector")).all(|(key, value)| {
+            labels::has_similar(key, value, pod.labels()) || pod.labels()[key] == service.name()
+        })
+    })
+}
+
+/// Whether a network policy has dropped connections to the Pods of a Service or NetworkPolicy.
+pub(crate) fn has_dropped_clients(object: &Object<'_>, cluster: &Snapshot) -> bool {
+    let pods = traffic::selected(object, cluster).unwrap_or_else(|| {
+        let active: Vec<_> =
+            cluster.objects(PODS, object.namespace()).filter(pod::is_active).collect();
+        labels::selected(object.at("/spec/podSelector"), &active)
+    });
+
+    let reported = pods.iter().take(MAX_PODS).filter_map(|it| facts::of_pod(it, cluster).dropped);
+    let mut drops = reported.flatten();
+    drops.any(|it| !it.outbound)
+}

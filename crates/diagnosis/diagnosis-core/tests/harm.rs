@@ -1,0 +1,79 @@
+//! Pairs of clusters that differ only in the evidence of harm.
+
+use crate::golden::Server;
+
+/// Checks that an object is healthy with `harmless` in place of `$`, but not with `harmful`.
+/// Objects are separated by `;`.
+#[track_caller]
+fn check(target: &str, objects: &str, [harmless, harmful]: [&str; 2]) {
+    for (value, is_healthy) in [(harmless, true), (harmful, false)] {
+        let objects = objects.replace('$', value).replace('\n', "").replace(';', "\n---\n");
+        let objects = objects.replace("metadata: {", "metadata: {namespace: default, uid: u, ");
+        let server = Server::new(&objects);
+
+        let answer = server.reply(&format!("why {target}"));
+        assert_eq!(answer.contains("has no known problems"), is_healthy, "{value}: {answer}");
+        let survey = server.reply(&format!("survey {target}"));
+        assert_eq!(survey.starts_with("No known problems"), is_healthy, "{value}: {survey}");
+    }
+}
+
+#[test]
+fn empty_service_is_a_problem_if_it_misses_its_pods() {
+    let objects = "{apiVersion: v1, kind: Service, metadata: {name: web},
+            spec: {selector: {app: storefront}}};
+        {apiVersion: v1, kind: Pod, metadata: {name: a, labels: {$}}}";
+    check("service/web", objects, ["app: queue", "app: store-front"]);
+    check("service/web", objects, ["app: storefront-worker", "app: web"]);
+    check("service/web", objects, ["name: queue", "name: storefront"]);
+}
+
+#[test]
+fn service_without_a_selector_is_a_problem_if_it_is_published() {
+    let objects = "{apiVersion: v1, kind: Service, metadata: {name: a}, spec: {type: $}}";
+    check("service/a", objects, ["ClusterIP", "NodePort"]);
+}
+
+#[test]
+fn failed_job_is_a_problem_until_its_cron_job_succeeds() {
+    let objects = "{apiVersion: batch/v1, kind: Job,
+            metadata: {name: a, ownerReferences: [{kind: CronJob, name: c, controller: true}]},
+            status: {conditions: [
+                {type: Failed, status: 'True', lastTransitionTime: '2026-12-20T00:00:00Z'}]}};
+        {apiVersion: batch/v1, kind: CronJob, metadata: {name: c},
+            status: {lastSuccessfulTime: '2026-12-$T00:00:00Z'}}";
+    check("job/a", objects, ["21", "19"]);
+}
+
+#[test]
+fn autoscaler_of_an_idle_workload_is_healthy() {
+    let objects = "{apiVersion: autoscaling/v2, kind: HorizontalPodAutoscaler, metadata: {name: a},
+        status: {conditions: [{type: ScalingActive, status: 'False', reason: $}]}}";
+    check("hpa/a", objects, ["ScalingDisabled", "FailedGetResourceMetric"]);
+}
+
+#[test]
+fn failed_start_is_a_problem_until_the_container_outlasts_it() {
+    let objects = "{apiVersion: v1, kind: Pod, metadata: {name: a},
+        spec: {nodeName: one, containers: [{name: c}]},
+        status: {phase: Running, conditions: [{type: Ready, status: 'True'}], containerStatuses: [
+            {name: c, ready: true, state: {running: {startedAt: '2026-12-31T23:$Z'}},
+            lastState: {terminated: {exitCode: 1,
+                startedAt: '2026-12-31T23:57:00Z', finishedAt: '2026-12-31T23:57:02Z'}}}]}}";
+    check("pod/a", objects, ["57:10", "59:59"]);
+}
+
+#[test]
+fn backend_without_weight_is_not_needed() {
+    let objects = "{apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {name: a},
+            spec: {rules: [{backendRefs: [{name: green, weight: $}]}]}, status: {parents: [{}]}};
+        {apiVersion: v1, kind: Service, metadata: {name: green}, spec: {selector: {app: green}}}";
+    check("httproute/a", objects, ["0", "1"]);
+}
+
+#[test]
+fn stopped_custom_resource_is_healthy() {
+    let objects = "{apiVersion: example.com/v1, kind: Widget, metadata: {name: a},
+        status: {conditions: [{type: Ready, status: 'False', reason: $}]}}";
+    check("widget/a", objects, ["Hibernated", "Timeout"]);
+}
