@@ -34,6 +34,8 @@ fn basis(code: Code) -> Option<&'static [&'static str]> {
         NodeUnreachable | NodeNotReady | NodePressure | NoRoute | NoNodes | LeaseNotRenewed
         | GatewayUnavailable | GatewayOverloaded | DriverMissing | PodTerminated | Terminating
         | FinalizerPending | ContainerNotStopped | ContainersNotStarted => &[],
+        // Its Event dates a client's request, not the start of the problem.
+        RedirectLoop => &[],
         ImageNotFound
         | ImageUnavailable
         | ImagePulling

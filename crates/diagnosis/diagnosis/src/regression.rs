@@ -70,8 +70,10 @@ impl Cluster {
                 && self.works_at(target, &(number - 1).to_string(), namespace).await?
             {
                 // The past has no node facts, so a problem that only they show cannot be dated.
-                let check_at = self.moment_of_effect(time, newest);
-                let is_proven = !self.works_at(target, &check_at, namespace).await?;
+                let mut is_proven = true;
+                for moment in self.moments_of_effect(time, newest) {
+                    is_proven = is_proven && !self.works_at(target, &moment, namespace).await?;
+                }
                 edit.user = self.author(&objects[index], number).await?.unwrap_or_default();
                 return Ok(Some((edit, objects[index].clone(), is_proven)));
             }
@@ -88,12 +90,16 @@ impl Cluster {
         }
     }
 
-    /// The time by which an edit has taken effect, or the `newest` revision if that is yet to come.
-    fn moment_of_effect(&self, edited_at: Timestamp, newest: u64) -> String {
+    /// The moments at which an object fails if an edit has broken it. A slow rollout fails only at
+    /// the first. If the effect is yet to come, that is the `newest` revision.
+    fn moments_of_effect(&self, edited_at: Timestamp, newest: u64) -> Vec<String> {
         let now = self.moment.as_ref().and_then(|it| it.time).unwrap_or_else(knarr_os::clock::now);
         match edited_at.checked_add(EFFECT) {
-            Ok(effective_at) if effective_at < now => effective_at.to_string(),
-            _ => newest.to_string(),
+            Ok(effective_at) if effective_at < now => {
+                let halfway = effective_at + now.duration_since(effective_at) / 2;
+                vec![effective_at.to_string(), halfway.to_string()]
+            }
+            _ => vec![newest.to_string()],
         }
     }
 
