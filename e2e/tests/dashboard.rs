@@ -318,6 +318,13 @@ fn trace_finds_the_change_that_broke_a_connection() {
         machine.kubectl(r#"patch service db -n shop -p {"spec":{"selector":{"app":"bd"}}}"#);
         eventually(PATIENCE, "the Service has no endpoints", || !trace("").status.success());
         assert_has(&trace("--since 1").out, &["service/db in shop was changed", "+     app: bd"]);
+
+        machine.kubectl("annotate service db -n shop later=change");
+        dashboard.visit(browser, "/objects/services/shop/db");
+        let edit = browser.wait_for("[data-part=last-change]", "no known problem until");
+        assert_has(&edit, &["user kubernetes-admin", "-     app: db", "+     app: bd"]);
+        assert!(!edit.contains("later"), "{edit}");
+
         machine.kubectl("delete service db -n shop");
         assert_has(&trace("--since 1").out, &["service/db in shop was deleted"]);
     });

@@ -2,6 +2,7 @@
 
 mod containers;
 mod long;
+mod timeout;
 
 use std::process::Command;
 

@@ -170,6 +170,35 @@ fn request_is_traced_through_an_ingress(machine: &Machine) {
     output_with(machine, "why ingress/web", "body was larger than proxy-body-size: 1k");
 }
 
+fn gateway_responses_are_evidence(machine: &Machine) {
+    let script = r#"mkdir /tmp/cgi-bin; cd /tmp/cgi-bin
+        reply() { printf '#!/bin/sh\nprintf "HTTP/1.0 %s\\r\\n\\r\\n"\n' "$2" > $1; chmod +x $1; }
+        reply index.cgi '307 Moved\r\nLocation: /'
+        reply error '500 Error'
+        reply invalid 'no status'
+        httpd -f -p 8080 -h /tmp"#;
+    serve(machine, "web", script);
+    machine.kubectl("create ingress web --rule=faults.localhost/*=web:80");
+
+    let cases = [
+        ("cgi-bin/error", "500", "with a 5xx status", 0),
+        ("cgi-bin/invalid", "502", "gave no valid response", 0),
+        ("", "307", "for / to the same URL", 3),
+    ];
+    for (path, status, evidence, exit_code) in cases {
+        let mut get = Command::new("curl");
+        get.args(["-s", "--noproxy", "*", "-w", "%{http_code}"]);
+        get.arg(format!("http://faults.localhost/{path}"));
+        eventually(PATIENCE, status, || Outcome::of(&mut get).out.ends_with(status));
+
+        output_with(machine, "why ingress/web", evidence);
+        let verdict = knarr(machine, "why ingress/web --fail-on problem");
+        assert_eq!(verdict.status.code(), Some(exit_code), "{}", verdict.out);
+    }
+
+    assert_has(&knarr(machine, "trace http://faults.localhost/").failure(), &["fails (response)"]);
+}
+
 #[test]
 fn why_and_trace_use_node_facts_and_history() {
     alone(|machine| {
@@ -185,6 +214,7 @@ fn why_and_trace_use_node_facts_and_history() {
             changes_after_a_start_are_named,
             problems_are_listed_by_cause,
             request_is_traced_through_an_ingress,
+            gateway_responses_are_evidence,
         );
     });
 }

@@ -13,7 +13,6 @@ use knarr_api_core::{Status, encoded};
 use knarr_diagnosis_core::DiagnosisError;
 use knarr_diagnosis_core::{Answer, FACTS, LOG, LOOKUP, METADATA, Projection, TABLE};
 use knarr_json_core::Value;
-use tokio::time::error::Elapsed;
 
 use crate::{Cluster, Error};
 
@@ -46,11 +45,13 @@ impl Cluster {
         if let Some(path) = path.strip_prefix(LOG) {
             // An unreachable node must not hold up the rest of the diagnosis.
             let timeout = self.timeout.unwrap_or(LOG_TIMEOUT);
-            return Ok(tokio::time::timeout(timeout, self.log(path)).await.unwrap_or_else(late));
+            let answer = tokio::time::timeout(timeout, self.log(path)).await;
+            return Ok(answer.unwrap_or_else(|_| late(timeout)));
         }
         if let Some(path) = path.strip_prefix(FACTS) {
             let timeout = self.timeout.unwrap_or(FACTS_TIMEOUT);
-            return Ok(tokio::time::timeout(timeout, self.facts(path)).await.unwrap_or_else(late));
+            let answer = tokio::time::timeout(timeout, self.facts(path)).await;
+            return Ok(answer.unwrap_or_else(|_| late(timeout)));
         }
 
         let accept = if path.starts_with(TABLE) {
@@ -167,9 +168,11 @@ impl Cluster {
     }
 }
 
-fn late(_: Elapsed) -> Answer {
-    let message = "the node did not answer in time (knarr why --timeout waits longer)";
-    Answer::Refused(DiagnosisError::Request(message.into()))
+fn late(timeout: Duration) -> Answer {
+    let seconds = timeout.as_secs();
+    let message =
+        format!("the node did not answer in {seconds} s (knarr why --timeout waits longer)");
+    Answer::Refused(DiagnosisError::Request(message))
 }
 
 /// Resolves a name on this machine. A node's resolver may give another result.
