@@ -71,7 +71,10 @@ fn explain_finalizer(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) -
         };
     }
 
-    let message = match writer(object, finalizer) {
+    // A client only copies a finalizer from a manifest.
+    let controller =
+        writer(object, finalizer).filter(|it| !it.starts_with("kubectl") && it != "helm");
+    let message = match controller {
         Some(manager) => format!("finalizer {finalizer}, set by {manager}, which has to remove it"),
         None => format!("finalizer {finalizer}: its controller has to remove it"),
     };

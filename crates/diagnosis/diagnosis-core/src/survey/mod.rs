@@ -110,7 +110,9 @@ fn branches(finding: &Finding) -> Vec<Finding> {
 
     let placed = causes.into_iter().flat_map(branches).map(|branch| {
         // A symptom that names its own object stands alone; other branches stay below this finding.
-        if branch.code.role() == Role::Symptom && !branch.objects.is_empty() {
+        // A budget does not name the Pod that it holds, or its namespace.
+        let is_whole = branch.code.role() == Role::Symptom && !branch.objects.is_empty();
+        if is_whole && finding.code != Code::EvictionBlocked {
             return branch;
         }
         let is_suspicion = branch.is_suspicion;
