@@ -77,3 +77,19 @@ fn stopped_custom_resource_is_healthy() {
         status: {conditions: [{type: Ready, status: 'False', reason: $}]}}";
     check("widget/a", objects, ["Hibernated", "Timeout"]);
 }
+
+#[test]
+fn address_is_no_cause_for_a_program_that_never_ran() {
+    for (reason, is_cause) in [("StartError", false), ("Error", true)] {
+        let pod = "{apiVersion: v1, kind: Pod, metadata: {name: a, namespace: default}, \
+            spec: {containers: [{name: c, env: [{name: DB_HOST, value: redis-master}]}]}, \
+            status: {phase: Failed, containerStatuses: [\
+                {name: c, state: {terminated: {exitCode: 128, reason: $}}}]}}";
+        let service =
+            "{apiVersion: v1, kind: Service, metadata: {name: redis, namespace: default}}";
+        let server = Server::new(&format!("{}\n---\n{service}", pod.replace('$', reason)));
+
+        let answer = server.reply("why pod/a");
+        assert_eq!(answer.contains("DB_HOST"), is_cause, "{answer}");
+    }
+}

@@ -56,6 +56,13 @@ impl Use {
 }
 
 pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
+    let container = inspection.container;
+    let has_start_error =
+        !container.is_running() && container.last_exit()["reason"] == "StartError";
+    if has_start_error || !container.has_run() {
+        return Vec::new();
+    }
+
     let uses = uses(inspection);
     let followed = uses.iter().filter_map(|used| {
         let finding = follow(inspection, used)?;
