@@ -24,6 +24,7 @@ mod blobs;
 mod builtin_image;
 mod download;
 mod export;
+mod failed_mirrors;
 mod failures;
 mod hosts;
 mod implicit_dirs;

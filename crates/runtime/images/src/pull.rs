@@ -9,7 +9,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -32,6 +32,7 @@ use crate::blobs::{
     decompressed_with_window,
 };
 use crate::download::{download, download_from_peer};
+use crate::failed_mirrors::FailedMirrors;
 use crate::failures::Failures;
 use crate::hosts::{Scheme, has_folder, hosts, hosts_of_registries};
 use crate::keyed_lock::Keyed;
@@ -124,13 +125,14 @@ struct Inner {
     dir: OnceLock<PullDir>,
     locks: Keyed,
     unpackers: Arc<Semaphore>,
+    failed_mirrors: FailedMirrors,
 }
 
 struct Pull {
     inner: Arc<Inner>,
     /// The reference, with its digest.
     image: String,
-    repositories: Vec<Repository>,
+    repositories: Arc<[Repository]>,
     watcher: Option<Watcher>,
     peers: Option<Arc<dyn Peers>>,
     parallel: Semaphore,
@@ -211,8 +213,16 @@ impl Puller {
         };
         let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let unpackers = Arc::new(Semaphore::new(cpus));
-        let locks = Keyed::default();
-        Ok(Puller(Arc::new(Inner { store, certs_d, registries, dir, locks, unpackers })))
+
+        Ok(Puller(Arc::new(Inner {
+            store,
+            certs_d,
+            registries,
+            dir,
+            locks: Keyed::default(),
+            unpackers,
+            failed_mirrors: FailedMirrors::default(),
+        })))
     }
 
     /// Pulls an image by name; the tag is resolved again even if the image is present.
@@ -230,23 +240,71 @@ impl Puller {
         let inner = self.0.clone();
         blocking(move || inner.ensure_dir()).await?;
 
+        let configured_hosts = || {
+            self.repositories(&reference, options).map_err(|why| Error::Pull {
+                image: reference.to_string(),
+                step: "resolve",
+                why,
+            })
+        };
+        let is_skipped = |host: &Repository| {
+            host.has_fallback && self.0.failed_mirrors.contains(&host.endpoint(), Instant::now())
+        };
+        let (skipped, hosts): (Vec<_>, Vec<_>) =
+            configured_hosts()?.into_iter().partition(is_skipped);
+
+        let result = self.pull_and_record(&reference, hosts.into(), options).await;
+        if skipped.is_empty() || !matches!(result, Err(Error::Pull { .. })) {
+            return result;
+        }
+
+        // A skipped mirror may be back, and be the only host with a usable image.
+        let hosts = configured_hosts()?;
+        self.pull_and_record(&reference, hosts.into(), options).await
+    }
+
+    /// Pulls from `hosts`, and records which mirrors have failed or recovered.
+    async fn pull_and_record(
+        &self,
+        reference: &Reference,
+        hosts: Arc<[Repository]>,
+        options: &PullOptions,
+    ) -> Result<Image, Error> {
+        let result = Box::pin(self.pull_from(reference, hosts.clone(), options)).await;
+
+        for mirror in hosts.iter().filter(|host| host.has_fallback) {
+            if mirror.has_responded() {
+                self.0.failed_mirrors.remove(&mirror.endpoint());
+            } else if mirror.has_failed() && result.is_ok() {
+                // Skipping helps only if another host works, unlike in an air-gapped network.
+                self.0.failed_mirrors.insert(mirror.endpoint(), Instant::now());
+            }
+        }
+        result
+    }
+
+    async fn pull_from(
+        &self,
+        reference: &Reference,
+        repositories: Arc<[Repository]>,
+        options: &PullOptions,
+    ) -> Result<Image, Error> {
         let failed = |step: &'static str| {
             let image = reference.to_string();
             move |why: RegistryError| Error::Pull { image: image.clone(), step, why }
         };
-        let repositories = self.repositories(&reference, options).map_err(failed("resolve"))?;
-        let resolved = resolve(&repositories, &reference).await;
+        let resolved = resolve(&repositories, reference).await;
         let digest = match resolved.map_err(failed("resolve"))? {
             Some(digest) => digest,
             None => {
-                manifest(&repositories, digest_or_tag(&reference))
+                manifest(&repositories, digest_or_tag(reference))
                     .await
                     .map_err(failed("resolve"))?
                     .digest
             }
         };
 
-        let names = names(&reference, &digest);
+        let names = names(reference, &digest);
         let pull = Arc::new(Pull {
             inner: self.0.clone(),
             image: names[0].clone(),

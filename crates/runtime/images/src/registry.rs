@@ -114,6 +114,8 @@ pub(crate) struct Repository {
     pub(crate) has_fallback: bool,
     /// Whether a request has ended with a transient error.
     has_failed: AtomicBool,
+    /// Whether a request has got a response other than a transient error.
+    has_responded: AtomicBool,
 }
 
 /// The hosts to try for one request, those without a failure first. At the end, each failed mirror
@@ -194,6 +196,7 @@ impl Repository {
             redirect_token: Mutex::new(None),
             has_fallback: false,
             has_failed: AtomicBool::new(false),
+            has_responded: AtomicBool::new(false),
             host,
         })
     }
@@ -355,7 +358,16 @@ impl Repository {
         Err(failure.error)
     }
 
-    fn has_failed(&self) -> bool {
+    /// Identifies the host across pulls. A mirror may fail for only one of its registries.
+    pub(crate) fn endpoint(&self) -> String {
+        format!("{}{}", self.host.base, self.query)
+    }
+
+    pub(crate) fn has_responded(&self) -> bool {
+        self.has_responded.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Relaxed)
     }
 
@@ -371,6 +383,10 @@ impl Repository {
         let downgrade =
             if path.starts_with("blobs/") { Downgrade::Allow } else { Downgrade::Refuse };
         let answer = self.send_authorized(method, &url, headers, downgrade).await?;
+        if !is_transient_status(answer.response.status().as_u16()) {
+            self.has_responded.store(true, Ordering::Relaxed);
+        }
+
         match answer.response.status().is_success() {
             true => Ok(answer),
             false => Err(Failure::of(method, path, answer).await),

@@ -232,7 +232,7 @@ fn assert_got_no_credentials(fake: &Fake) {
 
 /// containerd 2.1.9 sends a mirror that answers 503 nine requests for six layers.
 #[tokio::test]
-async fn failing_mirror_gets_one_request_per_pull() {
+async fn failing_mirror_gets_one_request_for_consecutive_pulls() {
     // Status 0 is not HTTP, so the connection fails.
     for status in [503, 429, 0] {
         let fixture = fixture();
@@ -241,8 +241,51 @@ async fn failing_mirror_gets_one_request_per_pull() {
         fixture.use_mirror(&mirror, &Fake::serve(move |request| image.reply(request)));
 
         fixture.pull_as_user(IMAGE).await.unwrap();
+        fixture.pull_as_user(IMAGE).await.unwrap();
         assert_eq!(mirror.asked("/v2/").len(), 1, "{status}");
     }
+}
+
+/// A registry that answers its first requests with 503.
+fn recovering_registry(failures: usize) -> Fake {
+    let registry = open_registry();
+    let count = AtomicUsize::new(0);
+    Fake::serve(move |request| {
+        let fails = count.fetch_add(1, Ordering::SeqCst) < failures;
+        if fails { Reply::of(503) } else { registry(request) }
+    })
+}
+
+#[tokio::test]
+async fn skipped_mirror_is_used_again_when_the_registry_fails() {
+    // With 200, the registry serves an invalid manifest.
+    for status in [404, 401, 503, 200] {
+        let fixture = fixture();
+        let mirror = recovering_registry(1);
+        fixture.use_mirror(&mirror, &Fake::serve(open_registry()));
+        fixture.pull_as_user(IMAGE).await.unwrap();
+
+        let origin = Fake::serve(move |_| Reply::of(status).with("Retry-After", "0"));
+        fixture.use_mirror(&mirror, &origin);
+        fixture.pull_as_user(IMAGE).await.unwrap();
+        let requests = origin.asked("/v2/").len();
+        assert_ne!(requests, 0, "{status}");
+
+        fixture.pull_as_user(IMAGE).await.unwrap();
+        assert_eq!(origin.asked("/v2/").len(), requests, "{status}");
+    }
+}
+
+#[tokio::test]
+async fn mirror_is_not_skipped_if_no_other_host_worked() {
+    let fixture = fixture();
+    let mirror = recovering_registry(2);
+    let origin = Fake::serve(|_| Reply::of(404));
+    fixture.use_mirror(&mirror, &origin);
+
+    fixture.pull_as_user(IMAGE).await.unwrap_err();
+    fixture.pull_as_user(IMAGE).await.unwrap();
+    assert_eq!(origin.asked("/v2/").len(), 1);
 }
 
 #[tokio::test]
