@@ -35,6 +35,7 @@ fn cluster_is_fresh_private_and_disposable() {
             std::os::unix::fs::symlink(machine.binary(), machine.path("kind")).unwrap();
             fs::write(machine.path("kind.yaml"), FILE).unwrap();
             other_clusters_are_left_alone(machine);
+            copy_is_not_deleted(machine);
             failed_start_leaves_nothing(machine);
 
             let created = kind(machine, "create cluster --config kind.yaml --image node:v1.30.0");
@@ -108,6 +109,19 @@ fn other_clusters_are_left_alone(machine: &Machine) {
     assert!(machine.knarr("delete clusters kind").failure().contains("the default cluster"));
     machine.knarr("delete cluster -n absent --kubeconfig @none").success();
     sh(&format!("rmdir {stores} /var/lib/knarr /var/lib/knarr-kind-a")).success();
+}
+
+fn copy_is_not_deleted(machine: &Machine) {
+    let copy = "/var/lib/knarr-dev.bak";
+    fs::create_dir_all(format!("{copy}/store")).unwrap();
+    fs::write(format!("{copy}/admin.kubeconfig"), "current-context: knarr-dev").unwrap();
+    fs::write(format!("{copy}/flags.json"), r#"{"isDisposable": true}"#).unwrap();
+
+    assert_eq!(machine.knarr("get clusters").success(), "");
+    let deleted = machine.knarr("delete clusters --all");
+    assert!(deleted.err.contains("it is a copy"), "{deleted}");
+    deleted.success();
+    fs::remove_dir_all(copy).expect("the copy remains");
 }
 
 fn failed_start_leaves_nothing(machine: &Machine) {

@@ -52,6 +52,21 @@ impl Kind {
         named.collect()
     }
 
+    /// The clusters of `get clusters` and `delete clusters --all`. Reports each skipped directory.
+    pub(super) fn clusters_without_copies(&self) -> BTreeMap<String, Cluster> {
+        let mut clusters = self.clusters();
+        clusters.retain(|_, cluster| {
+            let reason = match cluster.is_copy() {
+                Ok(false) => return true,
+                Ok(true) => "it is a copy of another cluster's directory".to_owned(),
+                Err(error) => format!("failed to read its admin.kubeconfig: {error}"),
+            };
+            self.log(format!("knarr: skipping {}: {reason}", cluster.dir().display()));
+            false
+        });
+        clusters
+    }
+
     pub(super) fn find(&self, name: &str) -> Option<Cluster> {
         self.clusters().remove(name)
     }
@@ -66,7 +81,7 @@ impl Kind {
     }
 
     pub(super) fn print_clusters(&self) {
-        let clusters = self.clusters();
+        let clusters = self.clusters_without_copies();
         if clusters.is_empty() {
             self.log("No kind clusters found.");
         }

@@ -113,8 +113,11 @@ impl Kind {
         if !flags.all && flags.names.is_empty() {
             return Err(Fatal("no cluster names provided".to_owned()));
         }
-        let names: Vec<String> =
-            if flags.all { self.clusters().into_keys().collect() } else { flags.names };
+        let names: Vec<String> = if flags.all {
+            self.clusters_without_copies().into_keys().collect()
+        } else {
+            flags.names
+        };
 
         let mut deleted = Vec::new();
         for name in &names {

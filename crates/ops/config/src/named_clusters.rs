@@ -163,6 +163,27 @@ impl Cluster {
         if self.name.is_some() { self.dir().is_dir() } else { self.has_state() }
     }
 
+    /// Whether the directory was copied or renamed from another cluster's, like `knarr-dev.bak`.
+    /// Its admin kubeconfig then has that cluster's context.
+    pub fn is_copy(&self) -> io::Result<bool> {
+        let Some(name) = self.name.as_deref() else { return Ok(false) };
+        if self.kind_name().is_some() {
+            return Ok(false);
+        }
+
+        let bytes = match fs::read(knarr_os::paths::kubeconfig(&self.dir())) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            result => result?,
+        };
+        let config = knarr_yaml_core::to_json(&bytes)
+            .map_err(|error| io::Error::other(error.to_string()))?;
+        let stored = config["current-context"]
+            .as_str()
+            .ok_or_else(|| io::Error::other("current-context is not set"))?;
+
+        Ok([Owner::Root, Owner::User].into_iter().all(|owner| context(owner, Some(name)) != stored))
+    }
+
     /// A directory that this user cannot search counts.
     fn has_state(&self) -> bool {
         let dir = self.dir();
@@ -171,5 +192,32 @@ impl Cluster {
             Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
         };
         dir.is_dir() && CLUSTER_ENTRIES.iter().any(is_there)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_is_recognized_by_its_context() {
+        let base = tempfile::tempdir().unwrap();
+        let home = Home { base: base.path().to_owned(), owner: Owner::Root };
+
+        for (name, stored, expected) in [
+            ("dev", "knarr-dev", Some(false)),
+            ("v1.36", "rootless-knarr-v1.36", Some(false)),
+            ("dev.bak", "knarr-dev", Some(true)),
+            ("old", "knarr", Some(true)),
+            ("damaged", "[", None),
+        ] {
+            let cluster = home.cluster(Some(name));
+            fs::create_dir(cluster.dir()).unwrap();
+            assert!(!cluster.is_copy().unwrap(), "{name}");
+
+            let file = knarr_os::paths::kubeconfig(&cluster.dir());
+            fs::write(file, format!("current-context: {stored}")).unwrap();
+            assert_eq!(cluster.is_copy().ok(), expected, "{name}");
+        }
     }
 }
