@@ -252,6 +252,13 @@ impl PodVolumes {
 
         self.read_only.clear();
         for (name, content) in &mut contents {
+            if !self.was_prepared() {
+                for warning in
+                    node_mounts::hidden_mount_warnings(name, content, &node.config.mounts)
+                {
+                    node_status::event(node, pod, true, "NodeMountHidden", &warning);
+                }
+            }
             if node_mounts::translate(content, &node.config.mounts) {
                 self.read_only.push(name.clone());
             }

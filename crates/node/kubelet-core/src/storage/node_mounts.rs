@@ -42,11 +42,18 @@ pub struct NodeMount {
     host: String,
     node: String,
     is_read_only: bool,
+    /// False for those of `--mount`.
+    is_built_in: bool,
 }
 
 impl NodeMount {
     fn new(host: &str, node: &str) -> Self {
-        Self { host: normalized(host), node: normalized(node), is_read_only: false }
+        Self {
+            host: normalized(host),
+            node: normalized(node),
+            is_read_only: false,
+            is_built_in: true,
+        }
     }
 
     /// The path on the host.
@@ -63,7 +70,12 @@ impl FromStr for NodeMount {
         let is_valid = |path: &str| path.starts_with('/') && !path.contains(':');
         let paths = paths.split_once(':').filter(|(host, node)| is_valid(host) && is_valid(node));
         let (host, node) = paths.ok_or("expected HOST-PATH:NODE-PATH[:ro], with absolute paths")?;
-        Ok(Self { host: normalized(host), node: normalized(node), is_read_only })
+        Ok(Self {
+            host: normalized(host),
+            node: normalized(node),
+            is_read_only,
+            is_built_in: false,
+        })
     }
 }
 
@@ -150,6 +162,29 @@ pub fn host_aliases(of_container: &[Mount], of_node: &[NodeMount]) -> Vec<Mount>
     of_container.iter().filter(needs_alias).map(alias).collect()
 }
 
+/// A warning for each `--mount` below a volume's path whose files the volume does not show. Takes
+/// the content before [`translate`].
+pub fn hidden_mount_warnings(volume: &str, content: &Content, mounts: &[NodeMount]) -> Vec<String> {
+    let (Content::Host(path, _) | Content::Local { path, limit: None, .. }) = content else {
+        return Vec::new();
+    };
+    let path = normalized(path);
+    let source = resolve(&path, mounts).map_or_else(|| path.clone(), |(it, _)| normalized(&it));
+
+    let is_hidden = |mount: &&NodeMount| {
+        below(&mount.node, &path)
+            .is_some_and(|rest| !rest.is_empty() && below(&mount.host, &source) != Some(rest))
+    };
+    let warning = |mount: &NodeMount| {
+        format!(
+            "Volume {volume:?} does not include the node's mount at {} (--mount or extraMounts); \
+             add a hostPath volume for that path",
+            mount.node
+        )
+    };
+    mounts.iter().filter(|mount| !mount.is_built_in).filter(is_hidden).map(warning).collect()
+}
+
 /// Applies the innermost mount to a hostPath or a static local volume. Returns whether the volume
 /// must be read-only.
 pub fn translate(content: &mut Content, mounts: &[NodeMount]) -> bool {
@@ -222,6 +257,28 @@ mod tests {
                 let mounts = with_built_in("/n", private_dir, &given);
                 let resolved = resolve(path, &mounts).map(|(path, _)| path);
                 assert_eq!(resolved.as_deref().unwrap_or(path), expected);
+            }
+        }
+    }
+
+    #[test]
+    fn volume_above_a_mount_gets_a_warning_unless_it_shows_the_files() {
+        let given = ["/home/a:/mnt/data", "/srv/a:/srv/a"];
+        let given = given.map(|text| text.parse::<NodeMount>().unwrap());
+
+        for (path, shared, private) in [
+            ("/mnt/", 1, 1),
+            ("/srv", 0, 1),
+            ("/", 1, 2),
+            ("/mnt/data", 0, 0),
+            ("/mnt/data/b", 0, 0),
+            ("/mnt/dat", 0, 0),
+            ("/var", 0, 0),
+        ] {
+            let content = Content::Host(path.into(), String::new());
+            for (private_dir, expected) in [(None, shared), (Some("/p"), private)] {
+                let mounts = with_built_in("/n", private_dir, &given);
+                assert_eq!(hidden_mount_warnings("v", &content, &mounts).len(), expected, "{path}");
             }
         }
     }
