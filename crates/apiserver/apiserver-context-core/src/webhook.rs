@@ -114,7 +114,7 @@ impl WebhookClientConfig {
 
     /// The webhook's URL, without a query.
     pub(crate) fn url(&self) -> String {
-        self.service.as_ref().map_or_else(|| merge_slashes(&self.url), ServiceReference::url)
+        self.service.as_ref().map_or_else(|| clean_url(&self.url), ServiceReference::url)
     }
 
     /// Like [`Self::request`], with a given URL.
@@ -151,7 +151,7 @@ impl WebhookClientConfig {
 impl ServiceReference {
     fn url(&self) -> String {
         let Self { namespace, name, path, port } = self;
-        format!("https://{name}.{namespace}.svc:{port}/{}", path.trim_start_matches('/'))
+        clean_url(&format!("https://{name}.{namespace}.svc:{port}/{path}"))
     }
 
     /// One of the Service's endpoints, `host:port`.
@@ -176,18 +176,23 @@ fn host_of(url: &str) -> String {
     if has_port { host.to_owned() } else { format!("{host}:443") }
 }
 
-/// Merges repeated slashes in a URL's path, as client-go does. envtest writes `https://HOST//PATH`,
-/// which a Go server answers with a redirect.
-fn merge_slashes(url: &str) -> String {
+/// Cleans a URL's path as client-go's `NewRequest` does with `path.Join`: without repeated or
+/// trailing slashes, `.` and `..`. envtest relies on it, and writes `https://HOST//PATH`.
+fn clean_url(url: &str) -> String {
     let Some(rest) = url.strip_prefix("https://") else { return url.to_owned() };
+    let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
 
-    let mut merged = String::from("https://");
-    for character in rest.chars() {
-        if character != '/' || !merged.ends_with('/') {
-            merged.push(character);
+    let mut segments = Vec::new();
+    for segment in path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => {
+                segments.pop();
+            }
+            _ => segments.push(segment),
         }
     }
-    merged
+    format!("https://{host}/{}", segments.join("/"))
 }
 
 /// Sends all requests in parallel, and returns the responses in the same order.
@@ -254,9 +259,18 @@ mod tests {
     }
 
     #[test]
-    fn repeated_slashes_in_the_path_are_merged() {
-        assert_eq!(merge_slashes("https://127.0.0.1:9443//a///b"), "https://127.0.0.1:9443/a/b");
-        assert_eq!(merge_slashes("https://example.com/a/"), "https://example.com/a/");
+    fn path_is_cleaned_as_in_client_go() {
+        let url = |json: String| serde_json::from_str::<WebhookClientConfig>(&json).unwrap().url();
+
+        for (path, cleaned) in
+            [("", "/"), ("/", "/"), ("/a/", "/a"), ("//a///b", "/a/b"), ("/../a/./b/../c", "/a/c")]
+        {
+            let expected = format!("https://a.b.svc:1{cleaned}");
+            assert_eq!(url(format!(r#"{{"url": "https://a.b.svc:1{path}"}}"#)), expected);
+
+            let service = format!(r#""name": "a", "namespace": "b", "port": 1, "path": "{path}""#);
+            assert_eq!(url(format!(r#"{{"service": {{{service}}}}}"#)), expected);
+        }
     }
 
     #[test]
