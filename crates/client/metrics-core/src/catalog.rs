@@ -353,6 +353,8 @@ catalog! {
         Counter scheduler_preemption_attempts_total
             "Attempts that found no node, after which preemption is considered.";
         Histogram scheduler_preemption_victims [VICTIMS] "Pods selected for one preemption.";
+        Counter scheduler_queue_incoming_pods_total(&["event", "queue"])
+            "Pods added to a scheduling queue, by event and queue.";
         Counter scheduler_schedule_attempts_total(&["profile", "result"])
             "Attempts to schedule Pods, by result.";
         Histogram scheduler_scheduling_algorithm_duration_seconds [MILLISECONDS]

@@ -135,6 +135,13 @@ pub(crate) fn declare_attempts() {
     }
 }
 
+/// Counts the Pods that have entered a scheduling queue since the last call.
+pub(crate) fn record_incoming_pods(source: &mut Scheduler) {
+    for (labels, pods) in source.take_incoming_pods() {
+        add(scheduler::scheduler_queue_incoming_pods_total, &labels, pods);
+    }
+}
+
 /// Records the intervals that have just ended.
 pub(crate) fn record_intervals(source: &mut Scheduler) {
     for (interval, began) in source.take_intervals() {

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tracing::{debug, error, warn};
 
 use crate::extenders::Extenders;
-use crate::metrics::{Figures, Gauges, declare_attempts, record_intervals};
+use crate::metrics::{Figures, Gauges, declare_attempts, record_incoming_pods, record_intervals};
 use crate::{MAX_ITEMS, drained, now, seed, sleep_until};
 use knarr_informer::Recorder;
 use knarr_informer::{Restart, Scope, reflect};
@@ -125,6 +125,7 @@ impl SchedulerLoop {
             }
 
             record_intervals(&mut scheduler);
+            record_incoming_pods(&mut scheduler);
             gauges.set(Some(Figures::Scheduler(scheduler.pending(), scheduler.attempts())));
 
             let deadline = scheduler.deadline();

@@ -137,6 +137,26 @@ pub(crate) enum ClusterEvent<'a> {
     },
 }
 
+impl ClusterEvent<'_> {
+    /// The `event` label in metrics. Upstream has finer ones for updates.
+    pub(crate) fn label(&self) -> &'static str {
+        match self {
+            Self::NodeAdd(_) => "NodeAdd",
+            Self::NodeUpdate { .. } => "NodeUpdate",
+            Self::NodeDelete(_) => "NodeDelete",
+            Self::AssignedPodAdd(_) => "AssignedPodAdd",
+            Self::AssignedPodTerminating(_) => "AssignedPodUpdate",
+            Self::AssignedPodDelete(_) => "AssignedPodDelete",
+            Self::VolumeUpdate(Some(_)) => "PersistentVolumeClaimUpdate",
+            Self::VolumeUpdate(None) => "PersistentVolumeUpdate",
+            Self::VolumeAttachmentDelete => "storage.k8s.io/VolumeAttachmentDelete",
+            Self::DeviceUpdate => "resource.k8s.io/ResourceSliceUpdate",
+            Self::ResourceClaimUpdate { .. } => "resource.k8s.io/ResourceClaimUpdate",
+            Self::UnscheduledPodUpdate { .. } => "UnschedulablePodUpdate",
+        }
+    }
+}
+
 /// Whether an event is worth another attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QueueingHint {

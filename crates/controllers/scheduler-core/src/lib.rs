@@ -52,6 +52,6 @@ pub use extender::{Extender, ExtenderCall, ExtenderTls};
 pub use listers::Kind;
 pub use pre_bind::{PreBindRequest, Verb};
 pub use profile::DEFAULT_SCHEDULER;
-pub use queue::PendingPods;
+pub use queue::{IncomingPods, PendingPods};
 pub use scheduler::{Action, Attempts, BindingOutcome, Event, EventKind, PodRef, Scheduler};
 pub use timing::Interval;

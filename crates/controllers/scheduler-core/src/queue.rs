@@ -19,6 +19,11 @@ use crate::plugins::PLUGINS;
 use crate::pod_info::{Pod, PodCondition, PodInfo};
 
 const MAX_IN_UNSCHEDULABLE_PODS: SignedDuration = SignedDuration::from_mins(5);
+/// The `event` label of a Pod that returns to the queue after an attempt.
+pub(crate) const ATTEMPT_FAILURE: &str = "ScheduleAttemptFailure";
+
+/// The number of Pods that entered a sub-queue, by upstream's labels `event` and `queue`.
+pub type IncomingPods = BTreeMap<[&'static str; 2], u64>;
 
 /// The order of `activeQ`; no two Pods are equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -113,6 +118,7 @@ pub(crate) struct SchedulingQueue {
     gated: usize,
     entered: u64,
     pub(crate) backoffs: Backoff,
+    pub(crate) incoming: IncomingPods,
 }
 
 impl SchedulingQueue {
@@ -156,6 +162,8 @@ impl SchedulingQueue {
         let Some(mut queued) = self.take(&key) else {
             let key = Arc::new(key);
             let order = self.order(priority);
+            let place = if is_gated { Place::Gated } else { Place::Active };
+            self.count_incoming("UnschedulablePodAdd", place);
             return self.insert(QueuedPodInfo {
                 key,
                 uid,
@@ -166,7 +174,7 @@ impl SchedulingQueue {
                 nominated_node,
                 reported_at: None,
                 order,
-                place: if is_gated { Place::Gated } else { Place::Active },
+                place,
                 rejected_by: PluginSet::default(),
                 unschedulable_count: 0,
                 consecutive_errors: 0,
@@ -183,7 +191,7 @@ impl SchedulingQueue {
         queued.order.priority = Reverse(priority);
         queued.nominated_node = nominated_node;
 
-        queued.place = match queued.place {
+        let place = match queued.place {
             _ if is_gated => Place::Gated,
             Place::Gated => Place::Active,
             Place::Unschedulable(_) if old.id != queued.info.id => {
@@ -195,6 +203,10 @@ impl SchedulingQueue {
             }
             place => place,
         };
+        if place != queued.place {
+            self.count_incoming("UnschedulablePodUpdate", place);
+        }
+        queued.place = place;
         self.insert(queued);
     }
 
@@ -204,6 +216,10 @@ impl SchedulingQueue {
         let next = self.active.values().next().or_else(|| self.backoff.values().next());
         let key = next?.clone();
         let mut pod = self.take(&key)?;
+        if pod.place != Place::Active {
+            self.count_incoming("PopFromBackoffQ", Place::Active);
+        }
+
         pod.began = (if pod.attempts == 0 { now } else { pod.began.0 }, now);
         pod.attempts = pod.attempts.saturating_add(1);
         Some(pod)
@@ -216,11 +232,12 @@ impl SchedulingQueue {
             let first = queue.first_key_value().filter(|((at, _), _)| *at <= until);
             first.map(|(_, key)| key.clone())
         };
-        while let Some(key) = due(&self.backoff, now)
-            .or_else(|| due(&self.error_backoff, now))
-            .or_else(|| due(&self.unschedulable_since, long_ago))
-        {
-            self.move_to(&key, |_| Place::Active);
+
+        while let Some(key) = due(&self.backoff, now).or_else(|| due(&self.error_backoff, now)) {
+            self.move_to(&key, "BackoffComplete", |_| Place::Active);
+        }
+        while let Some(key) = due(&self.unschedulable_since, long_ago) {
+            self.move_to(&key, "UnschedulableTimeout", |_| Place::Active);
         }
     }
 
@@ -242,6 +259,7 @@ impl SchedulingQueue {
         pod.order = self.order(pod.order.priority.0);
         (pod.rejected_by, pod.tried, pod.place) = (rejected_by, now, Place::Unschedulable(now));
         (pod.unschedulable_count, pod.consecutive_errors) = (pod.unschedulable_count + 1, 0);
+        self.count_incoming(ATTEMPT_FAILURE, pod.place);
         self.insert(pod);
     }
 
@@ -251,6 +269,7 @@ impl SchedulingQueue {
         (pod.rejected_by, pod.tried) = (PluginSet::default(), now);
         pod.consecutive_errors += 1;
         pod.place = Place::ErrorBackoff(pod.backoff(self.backoffs));
+        self.count_incoming(ATTEMPT_FAILURE, pod.place);
         self.insert(pod);
     }
 
@@ -263,19 +282,34 @@ impl SchedulingQueue {
         });
         let helped: alloc::vec::Vec<_> =
             helped.flat_map(|(_, pods)| pods.iter().cloned()).collect();
-        helped.iter().for_each(|key| self.move_to_backoff(key));
+        helped.iter().for_each(|key| self.move_to_backoff(key, event.label()));
     }
 
-    pub(crate) fn move_to_backoff(&mut self, key: &ObjectKey) {
+    pub(crate) fn move_to_backoff(&mut self, key: &ObjectKey, event: &'static str) {
         let backoffs = self.backoffs;
-        self.move_to(key, |pod| Place::Backoff(pod.backoff(backoffs)));
+        self.move_to(key, event, |pod| Place::Backoff(pod.backoff(backoffs)));
     }
 
-    fn move_to(&mut self, key: &ObjectKey, place: impl Fn(&QueuedPodInfo) -> Place) {
+    fn move_to(
+        &mut self,
+        key: &ObjectKey,
+        event: &'static str,
+        place: impl Fn(&QueuedPodInfo) -> Place,
+    ) {
         if let Some(mut pod) = self.take(key) {
             pod.place = place(&pod);
+            self.count_incoming(event, pod.place);
             self.insert(pod);
         }
+    }
+
+    fn count_incoming(&mut self, event: &'static str, place: Place) {
+        let queue = match place {
+            Place::Active => "active",
+            Place::Backoff(_) | Place::ErrorBackoff(_) => "backoff",
+            Place::Unschedulable(_) | Place::Gated => "unschedulable",
+        };
+        *self.incoming.entry([event, queue]).or_default() += 1;
     }
 
     fn insert(&mut self, pod: QueuedPodInfo) {

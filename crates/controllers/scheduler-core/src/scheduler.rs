@@ -28,7 +28,7 @@ use crate::pod_info::{
 };
 use crate::pre_bind::{PreBindRequest, PreBindWait};
 use crate::profile::Profiles;
-use crate::queue::{PendingPods, QueuedPodInfo, SchedulingQueue};
+use crate::queue::{ATTEMPT_FAILURE, IncomingPods, PendingPods, QueuedPodInfo, SchedulingQueue};
 use crate::timing::Interval;
 
 /// Identifies a Pod, as distinct from a later one of the same name.
@@ -213,6 +213,11 @@ impl Scheduler {
     /// The number of pending Pods in each queue.
     pub fn pending(&self) -> PendingPods {
         self.queue.pending()
+    }
+
+    /// The Pods that have entered each queue since the last call.
+    pub fn take_incoming_pods(&mut self) -> IncomingPods {
+        core::mem::take(&mut self.queue.incoming)
     }
 
     /// The number of scheduling attempts, by upstream's result labels.
@@ -606,7 +611,7 @@ impl Scheduler {
                 self.handle_unschedulable(pod, &error, now);
                 if has_cache_changed {
                     // Events during the extender calls may have made it schedulable.
-                    self.queue.move_to_backoff(&key);
+                    self.queue.move_to_backoff(&key, ATTEMPT_FAILURE);
                 }
             }
         }

@@ -191,10 +191,17 @@ impl Script {
             ["watch", "of", plural, "lags"] => self.cluster.lagging = Some(kind(plural)),
             ["watch", "catches", "up"] => self.cluster.lagging = None,
             ["show"] => return self.show(),
+            ["show", "incoming"] => return self.show_incoming(),
             _ => panic!("no such command: {line}"),
         }
 
         self.settle();
+    }
+
+    fn show_incoming(&mut self) {
+        for ([event, queue], pods) in self.cluster.scheduler.take_incoming_pods() {
+            writeln!(self.log, "{event} {queue} {pods}").unwrap();
+        }
     }
 
     fn show(&mut self) {
