@@ -24,7 +24,12 @@ pub async fn execute(api: &mut impl Api, plan: &Plan) -> BTreeSet<String> {
         return problems;
     }
 
-    let tasks = plan.steps.iter().map(|step| Task::new(plan, step));
+    // A Namespace or CRD takes its contents with it. If they were deleted first, they would be lost
+    // even if its deletion is refused, and an undo of that deletion would bring it back empty.
+    let is_cascading = deletes_container(plan);
+    let steps = plan.steps.iter().filter(|step| !is_cascading || step.object == plan.target);
+
+    let tasks = steps.map(|step| Task::new(plan, step));
     let (deletions, tasks): (Vec<_>, Vec<_>) =
         tasks.partition(|task| task.step.stage == Stage::Deletion);
     let task_count = tasks.len();
@@ -44,6 +49,12 @@ pub async fn execute(api: &mut impl Api, plan: &Plan) -> BTreeSet<String> {
 
     problems.extend(done.iter().flat_map(Task::losses));
     problems
+}
+
+/// Whether the target is a Namespace or CRD, and is deleted. All other steps are then deletions.
+fn deletes_container(plan: &Plan) -> bool {
+    Stage::of(&plan.target) == Stage::Container
+        && plan.steps.iter().any(|step| step.object == plan.target && step.stage == Stage::Deletion)
 }
 
 /// Waits until a terminating target is gone. Its finalizers would delete what is restored earlier.

@@ -218,6 +218,42 @@ fn repeated_undo_with_prune_does_not_delete_the_namespace_again() {
 }
 
 #[test]
+fn undo_of_a_pruned_namespace_brings_its_contents_back() {
+    let server = shop();
+    server.remove_shop(&CONTENTS);
+    let before_undo = server.moment();
+    assert_eq!(server.undo(NAMESPACE), "");
+
+    let prune = server.plan(NAMESPACE, &before_undo, PRUNE).unwrap();
+    assert_has(&prune, "DELETE    secret/db -n shop");
+    assert_eq!(server.run(&prune), "");
+    server.remove_shop(&CONTENTS);
+
+    assert_eq!(server.undo(NAMESPACE), "");
+    assert_restored(&server);
+}
+
+#[test]
+fn namespace_that_may_not_be_deleted_keeps_its_contents() {
+    let server = Server::new();
+    server.remove_shop(&[]);
+    let before_undo = server.moment();
+    assert_eq!(server.undo(NAMESPACE), "");
+
+    let hook = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/protect";
+    let configuration = json!({"apiVersion": "admissionregistration.k8s.io/v1",
+        "kind": "ValidatingWebhookConfiguration", "webhooks": [{"name": "protect.example.com",
+            "clientConfig": {"url": "https://check.example.com"}, "sideEffects": "None",
+            "admissionReviewVersions": ["v1"], "rules": [{"apiGroups": [""],
+                "apiVersions": ["v1"], "operations": ["DELETE"], "resources": ["namespaces"]}]}]});
+    server.apply(hook, configuration);
+
+    let prune = server.plan(NAMESPACE, &before_undo, PRUNE).unwrap();
+    assert_has(server.run(&prune), "failed calling webhook");
+    assert!(!server.get(SECRET).is_null());
+}
+
+#[test]
 fn deleted_volume_and_taken_addresses_are_named() {
     let server = shop();
     server.remove_shop(&CONTENTS);
