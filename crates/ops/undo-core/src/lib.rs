@@ -14,6 +14,7 @@
 extern crate alloc;
 
 mod api;
+mod earlier_deletions;
 mod execute;
 mod kinds;
 mod marker;

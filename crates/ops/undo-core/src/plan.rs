@@ -25,6 +25,9 @@ use crate::volume::is_deleted_on_release;
 /// Bounds the walk along owner references, which may form a cycle.
 const MAX_DEPTH: usize = 16;
 const REPLACED: &str = "a newer object has its name; add --overwrite to write over that";
+/// Without a revision, the next undo would bring the newer claim back.
+const CLAIM_REPLACED: &str = "a newer claim has its name; stop its Pods and delete it, then undo \
+    the earlier deletion with its --revision from `knarr history`";
 
 /// The user's consent to changes of newer objects.
 #[derive(Clone, Copy, Debug, Default)]
@@ -195,7 +198,7 @@ impl Plan {
         live: &Value,
     ) -> Result<(), &'static str> {
         if object.resource() == CLAIMS {
-            return Err("a newer claim has its name; delete that to get the former volume back");
+            return Err(CLAIM_REPLACED);
         }
 
         // An equal Namespace may still be another tenant's.

@@ -14,7 +14,7 @@ use crate::api::{Api, call};
 use crate::marker::Marker;
 use crate::ownership::is_managed_by_undo;
 use crate::plan::{Mode, Options, Plan, about};
-use crate::volume;
+use crate::{earlier_deletions, volume};
 
 const UNFINISHED: &str = "its last edit is an unfinished undo; resume that with the command that \
     it printed, or choose an edit from `knarr history`";
@@ -149,12 +149,32 @@ async fn plan_entry(
         }
     }
 
+    if entry.verb == Verb::Created
+        && is_last_edit
+        && !options.prune
+        && let Some(revision) = earlier_deletions::of_predecessor(api, &query.scope, entry).await?
+    {
+        let why = format!(
+            "it was deleted and created again; add --revision {revision} to take back the \
+             deletion, or --prune to delete the new one"
+        );
+        return Err(UndoError::Target(about(&entry.object, &why)));
+    }
+
     let mode = match entry.verb {
         Verb::Deleted => Mode::Deletion,
         Verb::Created => Mode::Creation,
         _ => Mode::Edit,
     };
     let mut plan = Plan::new(format!("Taking back: {}", sentence(entry)), &diff, mode, options)?;
+
+    if mode == Mode::Deletion && entry.object.resource() == "namespaces" {
+        let note = match earlier_deletions::note_on_contents(api, entry).await {
+            Ok(note) => note,
+            Err(error) => Some(format!("failed to look for earlier deletions: {error}")),
+        };
+        plan.notes.extend(note.map(|note| about(&entry.object, &note)));
+    }
     plan.notes.extend(timeline.warnings);
     Ok(plan)
 }

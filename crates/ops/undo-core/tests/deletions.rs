@@ -254,6 +254,30 @@ fn namespace_that_may_not_be_deleted_keeps_its_contents() {
 }
 
 #[test]
+fn undo_of_an_object_that_was_created_again_names_its_deletion() {
+    let server = Server::new();
+    let deleted_at = server.revision() + 1;
+    server.remove_shop(&[]);
+    server.apply(SHOP, json!({"apiVersion": "v1", "kind": "Namespace"}));
+
+    let refusal = server.plan(NAMESPACE, &Point::LastEdit, Options::default()).unwrap_err();
+    assert_has(refusal, &format!("add --revision {deleted_at} to take back the deletion"));
+}
+
+#[test]
+fn contents_that_were_deleted_just_before_their_namespace_are_mentioned() {
+    let server = shop();
+    let before = server.revision();
+    server.remove(&[REPLICA_SET, CLAIM]);
+    server.remove_shop(&[SERVICE]);
+
+    let plan = server.plan_last(NAMESPACE);
+    assert_has(&plan, &format!("(2, beginning with replicaset.apps/web-1); --at {before} "));
+    assert_eq!(server.run(&plan), "");
+    assert!(server.get(CLAIM).is_null());
+}
+
+#[test]
 fn deleted_volume_and_taken_addresses_are_named() {
     let server = shop();
     server.remove_shop(&CONTENTS);
