@@ -218,6 +218,66 @@ fn repeated_undo_with_prune_does_not_delete_the_namespace_again() {
 }
 
 #[test]
+fn undo_of_a_pruned_namespace_brings_its_contents_back() {
+    let server = shop();
+    server.remove_shop(&CONTENTS);
+    let before_undo = server.moment();
+    assert_eq!(server.undo(NAMESPACE), "");
+
+    let prune = server.plan(NAMESPACE, &before_undo, PRUNE).unwrap();
+    assert_has(&prune, "DELETE    secret/db -n shop");
+    assert_eq!(server.run(&prune), "");
+    server.remove_shop(&CONTENTS);
+
+    assert_eq!(server.undo(NAMESPACE), "");
+    assert_restored(&server);
+}
+
+#[test]
+fn namespace_that_may_not_be_deleted_keeps_its_contents() {
+    let server = Server::new();
+    server.remove_shop(&[]);
+    let before_undo = server.moment();
+    assert_eq!(server.undo(NAMESPACE), "");
+
+    let hook = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/protect";
+    let configuration = json!({"apiVersion": "admissionregistration.k8s.io/v1",
+        "kind": "ValidatingWebhookConfiguration", "webhooks": [{"name": "protect.example.com",
+            "clientConfig": {"url": "https://check.example.com"}, "sideEffects": "None",
+            "admissionReviewVersions": ["v1"], "rules": [{"apiGroups": [""],
+                "apiVersions": ["v1"], "operations": ["DELETE"], "resources": ["namespaces"]}]}]});
+    server.apply(hook, configuration);
+
+    let prune = server.plan(NAMESPACE, &before_undo, PRUNE).unwrap();
+    assert_has(server.run(&prune), "failed calling webhook");
+    assert!(!server.get(SECRET).is_null());
+}
+
+#[test]
+fn undo_of_an_object_that_was_created_again_names_its_deletion() {
+    let server = Server::new();
+    let deleted_at = server.revision() + 1;
+    server.remove_shop(&[]);
+    server.apply(SHOP, json!({"apiVersion": "v1", "kind": "Namespace"}));
+
+    let refusal = server.plan(NAMESPACE, &Point::LastEdit, Options::default()).unwrap_err();
+    assert_has(refusal, &format!("add --revision {deleted_at} to take back the deletion"));
+}
+
+#[test]
+fn contents_that_were_deleted_just_before_their_namespace_are_mentioned() {
+    let server = shop();
+    let before = server.revision();
+    server.remove(&[REPLICA_SET, CLAIM]);
+    server.remove_shop(&[SERVICE]);
+
+    let plan = server.plan_last(NAMESPACE);
+    assert_has(&plan, &format!("(2, beginning with replicaset.apps/web-1); --at {before} "));
+    assert_eq!(server.run(&plan), "");
+    assert!(server.get(CLAIM).is_null());
+}
+
+#[test]
 fn deleted_volume_and_taken_addresses_are_named() {
     let server = shop();
     server.remove_shop(&CONTENTS);
