@@ -77,6 +77,8 @@ impl Patch {
         shown: &Value,
     ) -> Result<Value, Status> {
         let result = match self {
+            // A Go client encodes a nil list of operations as null.
+            Self::Json(Value::Null) => Ok(shown.clone()),
             Self::Json(patch) => knarr_schema_core::json_patch(shown, patch),
             Self::Merge(patch) => {
                 let mut tree = shown.clone();

@@ -101,10 +101,14 @@ impl AdmissionResponse {
     /// # Errors
     /// The body is not a valid AdmissionReview response.
     pub(super) fn read(review: &Value, asked: &Value, mutating: bool) -> Result<Self, String> {
-        let Some(response) = review.get("response").filter(|response| response.is_object()) else {
+        let Some(mut fields) = review["response"].as_object().cloned() else {
             return Err("webhook response was absent".to_owned());
         };
-        let response = Self::deserialize(response).map_err(|error| format!("{error}"))?;
+        // Go reads null as the zero value.
+        fields.retain(|_, value| !value.is_null());
+        let response =
+            Self::deserialize(&Value::from(fields)).map_err(|error| error.to_string())?;
+
         // For v1beta1, upstream checks neither the review's identity nor its patch.
         if asked["apiVersion"] == V1 {
             response.check(review, asked["request"]["uid"].as_str().unwrap_or_default())?;
@@ -151,18 +155,19 @@ impl AdmissionResponse {
         let Some(patch) = self.patch.as_ref().filter(|patch| !patch.is_empty()) else {
             return Ok(None);
         };
-        match self.patch_type.as_deref() {
-            None | Some("JSONPatch") => {}
-            Some(other) => return Err(format!("unsupported patch type {other:?}")),
-        }
 
         let undecodable =
             |error: String| format!("received undecodable patch in webhook response: {error}");
         let patch = STANDARD.decode(patch).map_err(|error| undecodable(error.to_string()))?;
-        let patch: Value =
+        // Go encodes a nil list as null, which Knative's webhooks send for no change.
+        let operations: Option<Vec<Value>> =
             serde_json::from_slice(&patch).map_err(|error| undecodable(error.to_string()))?;
-        let is_empty = patch.as_array().is_some_and(|operations| operations.is_empty());
-        Ok((!is_empty).then_some(patch))
+        let Some(operations) = operations.filter(|list| !list.is_empty()) else { return Ok(None) };
+
+        match self.patch_type.as_deref() {
+            None | Some("JSONPatch") => Ok(Some(Value::from(operations))),
+            Some(other) => Err(format!("unsupported patch type {other:?}")),
+        }
     }
 
     /// The Status for a denial.
