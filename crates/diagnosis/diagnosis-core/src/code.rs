@@ -50,6 +50,7 @@ impl Code {
 codes! {
     Detail {
         Condition "A condition or phase in the object's status",
+        ContainerRecycled "A container ran for a minute or more, and ended without an error",
         Healthy "No known problem",
         Hint "A similar name, label or object",
         LastChange "The change after which the problem began",
@@ -108,7 +109,6 @@ codes! {
         ContainerExited "A container exits with an error",
         ContainerNotCreated "A container cannot be created",
         ContainerNotStopped "A container does not stop",
-        ContainerRecycled "A container ends without an error and is restarted",
         ContainersNotStarted "Containers are not started yet",
         ControllerMissing "No controller handles an object",
         CpuThrottled "A container is throttled at its CPU limit",

@@ -19,6 +19,8 @@ const RECYCLE_SECONDS: i64 = 60;
 /// A run that fails within this time has failed to start.
 const START_SECONDS: i64 = 30;
 
+const COMPLETED: &str = "its command has completed, and restartPolicy Always restarts it";
+
 const EXIT_CODES: [(i64, &str); 5] = [
     (126, "the command is not executable"),
     (127, "the command was not found"),
@@ -61,7 +63,7 @@ impl<'a> Container<'a> {
         self.status["state"].get(name)
     }
 
-    fn restarts(&self) -> i64 {
+    pub(crate) fn restarts(&self) -> i64 {
         self.status["restartCount"].as_i64().unwrap_or_default()
     }
 
@@ -195,10 +197,13 @@ impl<'a> Container<'a> {
             return None;
         }
 
-        let message = format!("{} exited with code 0 after a minute or more", self.title());
         let remedy = "if it should not pause, loop in the container: the kubelet delays restarts \
                       after runs of less than 10 minutes";
-        Some(Finding::new(Code::ContainerRecycled, message).remedy(remedy))
+        let duration = Finding::new(Code::ContainerRecycled, "it had run for a minute or more");
+        let cause = Finding::new(Code::CommandCompleted, COMPLETED).because([duration]);
+
+        let summary = format!("{} exited with code 0", self.title());
+        Some(Finding::new(Code::ContainerExited, summary).because([cause.remedy(remedy)]))
     }
 
     /// Describes its last exit. Also returns the output of that instance.
@@ -253,8 +258,7 @@ impl<'a> Container<'a> {
     }
 
     fn completion(&self) -> Finding {
-        let why = "its command has completed, and restartPolicy Always restarts it";
-        let finding = Finding::new(Code::CommandCompleted, why);
+        let finding = Finding::new(Code::CommandCompleted, COMPLETED);
         finding.remedy("run a command that stays in the foreground, or use a Job")
     }
 

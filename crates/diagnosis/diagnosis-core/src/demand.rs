@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use knarr_ingress_annotations_core::INGRESSES;
 
-use crate::ingress_backends::{NGINX, routes};
+use crate::ingress_backends::{NGINX, forwarded_routes};
 use crate::object::pairs;
 use crate::{Object, PODS, SERVICES, Snapshot, facts, gateway_service, labels, pod, text, traffic};
 
@@ -21,7 +21,7 @@ pub(crate) fn is_published(service: &Object<'_>, cluster: &Snapshot) -> bool {
     }
 
     let ingresses = cluster.objects(INGRESSES, service.namespace());
-    let mut paths = ingresses.filter(|it| !is_canary(it)).flat_map(|it| routes(&it));
+    let mut paths = ingresses.filter(|it| !is_canary(it)).flat_map(|it| forwarded_routes(&it));
     paths.any(|(_, path)| text(path, "/backend/service/name") == service.name())
 }
 

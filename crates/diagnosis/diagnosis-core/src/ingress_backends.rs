@@ -37,6 +37,15 @@ pub(crate) fn routes<'a>(
     rules.flat_map(|rule| items(rule, "/http/paths").map(move |path| (text(rule, "/host"), path)))
 }
 
+/// As [`routes`], without the paths that an annotation answers. Their backends are placeholders.
+pub(crate) fn forwarded_routes<'a>(
+    ingress: &Object<'a>,
+) -> impl Iterator<Item = (&'a str, &'a Value)> + use<'a> {
+    let redirects = ["permanent-redirect", "temporal-redirect"];
+    let forwards = redirects.iter().all(|name| annotation(ingress, name).is_empty());
+    routes(ingress).filter(move |_| forwards)
+}
+
 /// The Service's name and port in a backend of an Ingress.
 fn target(backend: &Value) -> (&str, &Value) {
     let service = &backend["service"];
@@ -49,7 +58,7 @@ pub(crate) fn backend_problems(
     proxy: Proxy,
     cluster: &Snapshot,
 ) -> Vec<Finding> {
-    let path_backends = routes(ingress)
+    let path_backends = forwarded_routes(ingress)
         .map(|(host, path)| (format!("path {host}{}", text(path, "/path")), &path["backend"]));
     let default = (String::from("defaultBackend"), ingress.at("/spec/defaultBackend"));
 
@@ -130,7 +139,9 @@ fn annotation<'a>(ingress: &Object<'a>, name: &str) -> &'a str {
 pub(crate) fn mismatches(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let checks = [protocol, rewrite, exact_root, unserved_path];
     let found = checks.map(|check| {
-        routes(ingress).take(MAX_ROUTES).find_map(|(_, path)| check(ingress, path, cluster))
+        forwarded_routes(ingress)
+            .take(MAX_ROUTES)
+            .find_map(|(_, path)| check(ingress, path, cluster))
     });
     found.into_iter().flatten().map(Finding::suspicion).collect()
 }

@@ -7,12 +7,18 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use crate::workloads::replicas_of;
-use crate::{CODES, Code, Finding, Object, Role, SERVICES, Snapshot, demand, disruption, jobs};
+use crate::{
+    CODES, Code, Finding, Object, PODS, Role, SERVICES, Snapshot, demand, disruption, jobs, pod,
+    readiness, traffic,
+};
 
 /// The annotation with the codes that are not reported for an object, separated by commas.
 const INTENDED: &str = "why.knarr.io/intended";
 /// How long after its deletion timestamp an object counts as stuck.
 const DELETION_MINUTES: i64 = 1;
+/// The codes of a Pod that has not ended, and is not Ready.
+pub(crate) const UNREADY_POD: [Code; 3] =
+    [Code::PodNotReady, Code::PodNotScheduled, Code::SchedulingGated];
 /// Kinds that have no effect until something uses them. Harm shows in the object that does.
 const PASSIVE_KINDS: [&str; 9] = [
     "clusterrole",
@@ -64,13 +70,51 @@ pub(crate) fn demote(finding: &mut Finding) {
 }
 
 fn is_harmless(object: &Object<'_>, finding: &Finding, cluster: &Snapshot) -> bool {
+    if is_tolerated_pod(object, finding, cluster) {
+        return true;
+    }
     if finding.code.role() != Role::Symptom {
         return may_be_deliberate(object, finding, cluster);
     }
 
+    // Without old Pods, a missed progress deadline only repeats that some Pods are unready.
+    let ignores_deadline = object.kind == "deployment"
+        && finding.code == Code::ReplicasUnavailable
+        && finding.has(&UNREADY_POD)
+        && object.count("/status/replicas") <= object.count("/status/updatedReplicas");
+    let causes = finding.causes.iter().filter(|it| !ignores_deadline || it.code != Code::Condition);
+
     // A symptom without a known cause is still harm.
-    let mut established = finding.causes.iter().filter(|it| !it.is_suspicion).peekable();
+    let mut established = causes.filter(|it| !it.is_suspicion).peekable();
     established.peek().is_some() && established.all(|it| is_harmless(object, it, cluster))
+}
+
+/// Whether a finding is about a Pod that is expected to be unready, and that `object` can spare.
+fn is_tolerated_pod(object: &Object<'_>, finding: &Finding, cluster: &Snapshot) -> bool {
+    let Some(subject) = finding.objects.first().filter(|_| UNREADY_POD.contains(&finding.code))
+    else {
+        return false;
+    };
+
+    let is_expected = || {
+        let mut pods = cluster.objects(PODS, &subject.namespace);
+        pods.any(|it| it.name() == subject.name && readiness::is_expected(&it, finding, cluster))
+    };
+    match object.kind {
+        "pod" => readiness::is_expected(object, finding, cluster),
+        "replicaset"
+        | "replicationcontroller"
+        | "deployment"
+        | "statefulset"
+        | "daemonset"
+        | "job"
+        | "cronjob" => is_expected(),
+        "service" if is_expected() => {
+            let pods = traffic::selected(object, cluster).unwrap_or_default();
+            pods.iter().any(pod::is_ready) || !demand::is_published(object, cluster)
+        }
+        _ => false,
+    }
 }
 
 /// Whether a cause only restates a setting. Its harm, such as a rejected Pod, is another cause.
@@ -81,11 +125,13 @@ fn may_be_deliberate(object: &Object<'_>, cause: &Finding, cluster: &Snapshot) -
         | ("cronjob", Code::ScheduleNeverOccurs | Code::WarningEvent)
         | ("ingress", Code::SelfSignedCertificate | Code::TlsHostMismatch)
         | ("persistentvolumeclaim", Code::WrongUnit)
+        | ("job", Code::Suspended)
+        | ("certificatesigningrequest", Code::ApprovalPending)
         | ("node", Code::NodeCordoned)
         | ("resourcequota", Code::QuotaExceeded)
         | ("statefulset" | "daemonset", Code::UpdateHeld)
         | ("networkpolicy" | "poddisruptionbudget", Code::SelectorMatchesNothing) => true,
-        (kind, Code::ContainerRecycled) => {
+        (kind, Code::ContainerExited) if cause.has(&[Code::ContainerRecycled]) => {
             matches!(kind, "pod" | "replicaset" | "deployment" | "statefulset" | "daemonset")
         }
         (_, Code::Suspended) => object.is("/spec/suspend"),
@@ -95,6 +141,8 @@ fn may_be_deliberate(object: &Object<'_>, cause: &Finding, cluster: &Snapshot) -
         ("poddisruptionbudget", Code::BudgetExhausted) => {
             cause.causes.is_empty() && !disruption::blocks_drain(object, cluster)
         }
+        // The Job's own finding stands beside it.
+        ("cronjob", Code::PreviousJobRunning) => true,
         ("cronjob", Code::RunOverdue) => cause.has(&[Code::PreviousJobRunning]),
         ("horizontalpodautoscaler", Code::Condition) => {
             cause.text.starts_with("not ScalingActive: ScalingDisabled")
@@ -106,15 +154,16 @@ fn may_be_deliberate(object: &Object<'_>, cause: &Finding, cluster: &Snapshot) -
 
 /// Whether a cause closes a path that no client is known to take.
 fn has_no_clients(object: &Object<'_>, cause: &Finding, cluster: &Snapshot) -> bool {
+    let is_idle = cause.has(&[Code::ScaledToZero]) || cause.causes.iter().any(selects_no_node);
     // Otherwise a workload has failed to provide the Pods.
-    let wants_no_pods = cause.has(&[Code::ScaledToZero]) || cause.cause().code == cause.code;
+    let wants_no_pods = is_idle || cause.cause().code == cause.code;
     let is_closed_port = cause.objects.first().is_some_and(|it| it.kind == "networkpolicy");
 
     match (object.kind, cause.code) {
         ("service", Code::SelectorMatchesNothing) => {
             wants_no_pods
                 && !demand::is_published(object, cluster)
-                && (cause.has(&[Code::ScaledToZero]) || !demand::misses_its_pods(object, cluster))
+                && (is_idle || !demand::misses_its_pods(object, cluster))
         }
         ("service", Code::NoEndpoints) => {
             cause.causes.is_empty() && !demand::is_published(object, cluster)
@@ -130,6 +179,12 @@ fn has_no_clients(object: &Object<'_>, cause: &Finding, cluster: &Snapshot) -> b
         }),
         _ => false,
     }
+}
+
+/// Whether a finding is about a DaemonSet for nodes that the cluster does not have.
+fn selects_no_node(finding: &Finding) -> bool {
+    finding.objects.first().is_some_and(|it| it.kind == "daemonset")
+        && finding.causes.iter().any(|it| it.code == Code::NodeLabelsMismatch)
 }
 
 /// Removes the findings that the object's annotation marks as intended, and notes that it did.

@@ -65,6 +65,7 @@ mod probes;
 mod projection;
 mod quantities;
 mod rbac;
+mod readiness;
 mod references;
 mod regression;
 mod relevance;

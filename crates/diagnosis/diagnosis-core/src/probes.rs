@@ -8,7 +8,8 @@ use knarr_json_core::Value;
 
 use crate::container::Container;
 use crate::listeners::Listeners;
-use crate::{Code, Finding, Snapshot, events, items, logs, node, ports, text};
+use crate::logs::Run;
+use crate::{Code, Finding, Snapshot, events, items, logs, node, ports, readiness, text};
 
 /// Lower-case phrases of a probe's result, the cause, and the remedy. `FIELD` stands for the probe,
 /// and `PATH` for its path.
@@ -174,20 +175,26 @@ impl Probe<'_> {
             let sibling_ports = self.sibling_ports(&declared);
             let listens_elsewhere =
                 listeners.open_ports().iter().any(|open| !sibling_ports.contains(open));
-            if listens_elsewhere {
+            if listens_elsewhere && !readiness::has_ready_replica(&self.container.pod, cluster) {
                 let problem = format!("on which nothing listens: {}", listeners.summary());
-                // A server that is still starting may have opened only some of its ports.
-                return Some(self.port_finding(port, &problem).suspicion_if(declaration.is_some()));
+                // A server that is starting or failing may have opened only some of its ports.
+                let is_uncertain = declaration.is_some() || self.log_ends_with_error(cluster);
+                return Some(self.port_finding(port, &problem).suspicion_if(is_uncertain));
             }
         }
 
         let is_undeclared = declaration.is_none() && (port.is_string() || !declared.is_empty());
-        if !is_undeclared {
+        if !is_undeclared || readiness::has_ready_replica(&self.container.pod, cluster) {
             return None;
         }
         let problem =
             format!("which the container does not declare: {}", ports::summary(&declared));
         Some(self.port_finding(port, &problem))
+    }
+
+    fn log_ends_with_error(&self, cluster: &Snapshot) -> bool {
+        let log = logs::tail(self.container, Run::Current, cluster);
+        log.lines().next_back().is_some_and(logs::is_error)
     }
 
     /// The port numbers that the Pod's other containers declare. `declared` are this container's.

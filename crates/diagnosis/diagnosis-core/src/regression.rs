@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use knarr_json_core::{Value, json};
 
 use crate::ingress_backends::routes;
+use crate::intent::UNREADY_POD;
 use crate::object::singular;
 use crate::references::field_or;
 use crate::workloads::REPLICA_SETS;
@@ -135,7 +136,9 @@ pub fn works(target: &Target, cluster: &Snapshot) -> bool {
 
     // Logs only explain a failure that the status shows.
     let problem = cluster.at_log_moment(None, || crate::problem(target, cluster));
-    is_proven && problem.is_ok_and(|it| it.is_none_or(|it| it.is_suspicion))
+    // A Pod that is still starting is no problem, but may never work.
+    let is_working = |it: Finding| it.is_suspicion && !it.has(&UNREADY_POD);
+    is_proven && problem.is_ok_and(|it| it.is_none_or(is_working))
 }
 
 /// An object without the fields that controllers write; null for null.

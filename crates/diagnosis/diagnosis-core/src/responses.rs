@@ -11,6 +11,9 @@ use crate::{Code, Finding, Object, Snapshot, events};
 const RECENT_MINUTES: i64 = 15;
 /// The age up to which an Event shows the present state. The gateway repeats it every minute.
 const CURRENT_MINUTES: i64 = 2;
+/// After this many Events of an object, the spam filter passes only one every five minutes.
+const EVENT_BURST: i64 = 25;
+const THROTTLED_MINUTES: i64 = CURRENT_MINUTES + 5;
 
 const LOOP_REMEDY: &str = "if the backend redirects to HTTPS, make it trust X-Forwarded-Proto or \
                            turn that off: the gateway terminates TLS";
@@ -20,15 +23,19 @@ pub(crate) fn faults(route: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     // Without the `Z`, the time sorts before fractional times in the same second.
     let edited = route.edited().trim_end_matches('Z');
 
+    let count = recorded.iter().filter_map(|it| it["count"].as_i64()).fold(0, i64::saturating_add);
+    let current_minutes = if count < EVENT_BURST { CURRENT_MINUTES } else { THROTTLED_MINUTES };
+
     let findings = ResponseFault::ALL.into_iter().filter_map(|fault| {
         let time = events::time(recorded.iter().find(|it| it["reason"] == fault.reason())?);
         let is_relevant = time >= edited && cluster.is_recent(time, RECENT_MINUTES);
-        is_relevant.then(|| describe(fault, time, cluster))
+        let is_current = cluster.is_recent(time, current_minutes);
+        is_relevant.then(|| describe(fault, time).suspicion_if(!is_current))
     });
     findings.collect()
 }
 
-fn describe(fault: ResponseFault, time: &str, cluster: &Snapshot) -> Finding {
+fn describe(fault: ResponseFault, time: &str) -> Finding {
     let (code, remedy) = match fault {
         ResponseFault::RootRedirectLoop | ResponseFault::RedirectLoop => {
             (Code::RedirectLoop, LOOP_REMEDY)
@@ -40,8 +47,7 @@ fn describe(fault: ResponseFault, time: &str, cluster: &Snapshot) -> Finding {
     };
 
     // Any client can provoke an error with an unusual request.
-    let is_proven =
-        fault == ResponseFault::RootRedirectLoop && cluster.is_recent(time, CURRENT_MINUTES);
+    let is_proven = fault == ResponseFault::RootRedirectLoop;
     let message = format!("the gateway reported at {time}: {}", fault.message());
     Finding::new(code, message).suspicion_if(!is_proven).remedy(remedy)
 }

@@ -220,6 +220,11 @@ impl Snapshot {
         age.is_none_or(|age| age <= SignedDuration::from_mins(minutes))
     }
 
+    /// The seconds since an RFC 3339 time; `None` if it is unreadable.
+    pub(crate) fn age_seconds(&self, time: &str) -> Option<i64> {
+        Some(self.now.duration_since(time.parse().ok()?).as_secs())
+    }
+
     pub(crate) fn get(&self, resource: Resource, key: &ObjectKey) -> Option<&Answer> {
         self.read(&resource.object_path(key, ""))
     }

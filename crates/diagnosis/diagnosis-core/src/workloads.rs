@@ -11,7 +11,7 @@ use crate::container::RESTART_MINUTES;
 use crate::references::dangling;
 use crate::{
     Code, Finding, Object, PODS, SERVICES, Snapshot, conditions, deletion, denied, dependencies,
-    events, namespaces, pod, quantities, rollouts, scheduling, text, traffic,
+    events, namespaces, pod, quantities, readiness, rollouts, scheduling, text, traffic,
 };
 
 pub(crate) const DAEMON_SETS: Resource = Resource::new("apps/v1", "daemonsets");
@@ -45,10 +45,11 @@ pub(crate) fn deployment(deployment: &Object<'_>, cluster: &Snapshot) -> Option<
 
     let lacks_replicas = available < wanted || updated < wanted;
     let delay = deployment.count("/spec/minReadySeconds");
-    if lacks_replicas && finding.causes.is_empty() && delay > 0 {
+    if lacks_replicas && finding.causes.iter().all(|it| it.is_suspicion) && delay > 0 {
         let message =
             format!("a Ready Pod is available only after minReadySeconds, which is {delay}");
-        finding.causes.push(Finding::detail(message));
+        finding.is_suspicion = deployment.count("/status/readyReplicas") >= wanted;
+        finding.causes.push(Finding::detail(message).suspicion_if(finding.is_suspicion));
     }
 
     let is_rolled_out = !lacks_replicas && deployment.count("/status/replicas") <= updated;
@@ -150,7 +151,8 @@ fn service_name_problem(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
         return Some(finding.suspicion_if(unready.is_none()));
     }
 
-    let pod_problem = unready.and_then(|pod| pod::explain(&pod, cluster));
+    let failing = unready.filter(|pod| !readiness::is_standby(pod, cluster));
+    let pod_problem = failing.and_then(|pod| pod::explain(&pod, cluster));
     if pod_problem.is_some_and(|it| it.cause().code == Code::ProbeFailing) {
         return Some(finding.suspicion());
     }
@@ -182,7 +184,8 @@ fn held_update(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     } else if !pod::is_ready(first) {
         ("the rolling update waits for it to become Ready".into(), first.kubectl("delete"))
     } else {
-        return Some(first.detail("has an old revision: the rolling update is not complete"));
+        let progress = first.detail("has an old revision: the rolling update is not complete");
+        return Some(progress.suspicion());
     };
     Some(first.finding(Code::UpdateHeld, &format!("has an old revision: {reason}")).remedy(remedy))
 }
@@ -253,8 +256,9 @@ fn not_created(owner: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
 
 /// The problems of some Pods. Pods with the same causes share a finding.
 pub(crate) fn grouped(pods: &[Object<'_>], cluster: &Snapshot) -> Vec<Finding> {
-    let (healthy, mut candidates): (Vec<_>, Vec<_>) =
+    let (healthy, mut candidates): (Vec<Object<'_>>, Vec<_>) =
         pods.iter().partition(|it| pod::looks_healthy(it, cluster));
+    candidates.sort_by_cached_key(|it| readiness::rank(it, cluster));
     let replicas = if cluster.skips_healthy_pods.get() { 0 } else { HEALTHY_REPLICAS };
     candidates.extend(pod::sample(&healthy, replicas).into_iter().take(MAX_PODS));
 

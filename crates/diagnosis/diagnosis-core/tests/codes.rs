@@ -3,6 +3,8 @@
 use knarr_diagnosis_core::{CODES, Role, Snapshot, denied};
 use knarr_test_runner::{golden, test_path};
 
+use crate::golden::Server;
+
 const INTRODUCTION: &str = "# Codes of `knarr why`
 
 Each finding in the JSON output of [`knarr why`](diagnosis.md#output-for-scripts) and
@@ -30,4 +32,13 @@ fn failed_webhook_call_keeps_its_released_code() {
     let message = r#"failed calling webhook "a.example.com": connection refused"#;
     let finding = denied(message, &Snapshot::new(jiff::Timestamp::UNIX_EPOCH)).unwrap();
     assert_eq!(finding.code.name(), "WebhookDenied");
+}
+
+#[test]
+fn recycled_container_keeps_its_released_codes() {
+    let (objects, _) = include_str!("scripts/intended.txt").split_once("\n===\n").unwrap();
+    let server = Server::new(objects);
+
+    assert!(server.reply("json pod/pausing").contains("ContainerExited"));
+    assert!(server.reply("survey pod/pausing").contains("(CommandCompleted)"));
 }

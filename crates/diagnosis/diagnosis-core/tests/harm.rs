@@ -2,6 +2,9 @@
 
 use crate::golden::Server;
 
+const NODE: &str = "{apiVersion: v1, kind: Node, metadata: {name: one}, \
+    status: {allocatable: {cpu: '2', memory: 4Gi, pods: '9'}}}";
+
 /// Checks that an object is healthy with `harmless` in place of `$`, but not with `harmful`.
 /// Objects are separated by `;`.
 #[track_caller]
@@ -9,7 +12,7 @@ fn check(target: &str, objects: &str, [harmless, harmful]: [&str; 2]) {
     for (value, is_healthy) in [(harmless, true), (harmful, false)] {
         let objects = objects.replace('$', value).replace('\n', "").replace(';', "\n---\n");
         let objects = objects.replace("metadata: {", "metadata: {namespace: default, uid: u, ");
-        let server = Server::new(&objects);
+        let server = Server::new(&format!("{NODE}\n---\n{objects}"));
 
         let answer = server.reply(&format!("why {target}"));
         assert_eq!(answer.contains("has no known problems"), is_healthy, "{value}: {answer}");
@@ -92,4 +95,66 @@ fn address_is_no_cause_for_a_program_that_never_ran() {
         let answer = server.reply("why pod/a");
         assert_eq!(answer.contains("DB_HOST"), is_cause, "{answer}");
     }
+}
+
+/// A Pod that has run for five minutes, with further fields in its metadata and container.
+fn unready_pod(metadata: &str, container: &str) -> String {
+    let pod = "{apiVersion: v1, kind: Pod,
+        metadata: {name: a, creationTimestamp: '2026-12-31T23:55:00Z', METADATA},
+        spec: {nodeName: one, containers: [{name: c, CONTAINER}]},
+        status: {phase: Running,
+            conditions: [
+                {type: Ready, status: 'False', lastTransitionTime: '2026-12-31T23:55:01Z'}],
+            containerStatuses: [
+                {name: c, state: {running: {startedAt: '2026-12-31T23:55:02Z'}}}]}}";
+    pod.replace("METADATA", metadata).replace("CONTAINER", container)
+}
+
+#[test]
+fn starting_pod_is_a_problem_if_it_is_late_or_logs_an_error() {
+    let delayed = unready_pod("labels: {}", "readinessProbe: {initialDelaySeconds: $}");
+    check("pod/a", &delayed, ["600", "5"]);
+
+    let slow = unready_pod("annotations: {log: $}", "startupProbe: {failureThreshold: 60}");
+    check("pod/a", &slow, ["loading", "failed to load"]);
+}
+
+#[test]
+fn standby_is_a_problem_without_a_leader_or_if_it_was_ready() {
+    let owner = "labels: {app: a}, ownerReferences: [{kind: ReplicaSet, controller: true}]";
+    let others = "{apiVersion: v1, kind: Pod, metadata: {name: leader, OWNER},
+            spec: {nodeName: one}, status: {conditions: [{type: Ready, status: '$'}]}};
+        {apiVersion: v1, kind: Service, metadata: {name: a}, spec: {selector: {app: a}}}";
+    let objects = unready_pod(owner, "image: a") + ";" + &others.replace("OWNER", owner);
+
+    for target in ["pod/a", "service/a"] {
+        check(target, &objects, ["True", "False"]);
+        check(target, &objects.replace('$', "True").replace("55:01", "$"), ["55:01", "58:00"]);
+    }
+}
+
+#[test]
+fn pod_with_a_negative_priority_may_wait_for_capacity() {
+    let objects = "{apiVersion: v1, kind: Pod, metadata: {name: a}, status: {phase: Pending},
+        spec: {priority: $, containers: [{name: c, resources: {requests: {cpu: '3'}}}]}}";
+    check("pod/a", objects, ["-10", "0"]);
+}
+
+#[test]
+fn last_container_of_a_job_is_a_problem_if_it_is_a_server() {
+    let objects = "{apiVersion: v1, kind: Pod, metadata: {name: a}, facts: {listeners: [$]},
+        spec: {nodeName: one, restartPolicy: Never, containers: [{name: c}, {name: d}]},
+        status: {phase: Running, containerStatuses: [
+            {name: c, state: {terminated: {exitCode: 0, finishedAt: '2026-12-31T23:55:00Z'}}},
+            {name: d, ready: true, state: {running: {}}}]}}";
+    check("pod/a", objects, ["", "{protocol: TCP, address: '127.0.0.1', port: 5432}"]);
+}
+
+#[test]
+fn service_of_a_daemon_set_without_nodes_is_a_problem_if_it_is_published() {
+    let objects = "{apiVersion: apps/v1, kind: DaemonSet, metadata: {name: a}, spec: {template: {
+            metadata: {labels: {app: a}},
+            spec: {nodeSelector: {gpu: large}, containers: [{name: c}]}}}};
+        {apiVersion: v1, kind: Service, metadata: {name: a}, spec: {type: $, selector: {app: a}}}";
+    check("service/a", objects, ["ClusterIP", "NodePort"]);
 }

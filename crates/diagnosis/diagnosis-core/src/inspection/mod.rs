@@ -153,7 +153,9 @@ pub(crate) fn of_failing(
         let dependency_codes =
             [Code::PodRecordMissing, Code::HostNotFound, Code::DependencyUnavailable];
         if causes.iter().any(|it| !it.is_suspicion && dependency_codes.contains(&it.code)) {
-            symptom.causes.retain(|general| general.code != Code::ProbeRejected);
+            symptom.causes.retain(|general| {
+                !matches!(general.code, Code::ProbeRejected | Code::ProbeWrongPort)
+            });
         }
 
         let details = symptom.causes.iter_mut().filter(|it| it.code.role() == Role::Detail);

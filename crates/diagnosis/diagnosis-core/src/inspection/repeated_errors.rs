@@ -9,6 +9,7 @@ use crate::{Code, Finding, logs};
 const MIN_REPEATS: usize = 3;
 const ERRORS: [&str; 9] =
     ["err", "fatal", "panic", "critical", "failed", "refused", "denied", "cannot", "unable"];
+const ROUTINE_LEVELS: [&str; 3] = ["info", "debug", "trace"];
 /// The words with which a line reports the absence of errors: `0 failed`, `error=null`.
 const NEGATIONS_BEFORE: [&str; 3] = ["0", "no", "without"];
 const NEGATIONS_AFTER: [&str; 5] = ["0", "null", "nil", "none", "false"];
@@ -35,7 +36,9 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
 
 fn reports_error(line: &str) -> bool {
     let line = line.to_lowercase();
-    let padded: Vec<&str> = [""].into_iter().chain(words(&line)).chain([""]).collect();
+    // After such a level, an error is one that the program has handled or only quotes.
+    let significant = words(&line).take_while(|word| !ROUTINE_LEVELS.contains(word));
+    let padded: Vec<&str> = [""].into_iter().chain(significant).chain([""]).collect();
     let has_error = padded.windows(3).any(|window| {
         let word = window[1];
         (ERRORS.contains(&word) || word.ends_with("error") || word.ends_with("exception"))

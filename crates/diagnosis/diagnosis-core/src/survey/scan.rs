@@ -13,7 +13,9 @@ use crate::admission::{API_SERVICES, WEBHOOKS};
 use crate::error::DiagnosisError;
 use crate::object::singular;
 use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS};
-use crate::{CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, items, node, node_paths, pod, text};
+use crate::{
+    CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, items, node, node_paths, pod, readiness, text,
+};
 
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
 
@@ -256,6 +258,10 @@ impl<'a> Scan<'a> {
             let matching =
                 groups.iter().filter(|((looks_healthy, _), _)| *looks_healthy == is_healthy);
             let mut selected: Vec<Vec<&Value>> = matching.map(|(_, pods)| pods.clone()).collect();
+            for pods in &mut selected {
+                pods.sort_by_cached_key(|it| readiness::rank(&Object::of(PODS, it), self.cluster));
+            }
+
             // Only some groups are explained: first those that are not Ready, and the largest.
             selected.sort_by_key(|pods| (is_ready(pods[0]), core::cmp::Reverse(pods.len())));
             self.add_groups(PODS, &selected, self.limits.explained, what);
