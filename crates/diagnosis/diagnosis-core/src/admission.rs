@@ -6,6 +6,7 @@ use alloc::format;
 use knarr_api_core::Resource;
 use knarr_json_core::Value;
 
+use crate::denied::between;
 use crate::references::dangling;
 use crate::{
     Code, Finding, Object, SERVICES, Snapshot, conditions, events, inspection, logs, text, traffic,
@@ -61,6 +62,27 @@ pub(crate) fn failed_call(client: &Value, error: &str, cluster: &Snapshot) -> Op
         let remedy = "check its expiry and names, and that caBundle has its issuer";
         is_rejected.then(|| Finding::new(Code::CertificateNotTrusted, message).remedy(remedy))
     })
+}
+
+/// A webhook that only a workload's own Pods could answer. `error` is that of their creation.
+pub(crate) fn deadlock(workload: &Object<'_>, error: &str, cluster: &Snapshot) -> Option<Finding> {
+    let name = between(error, "failed calling webhook \"", "\"")?;
+    let mut configurations = WEBHOOKS.into_iter().flat_map(|(_, it)| cluster.objects(it, ""));
+    let (configuration, webhook) = configurations
+        .find_map(|it| Some((it, it.list("/webhooks").find(|hook| hook["name"] == name)?)))?;
+
+    let reference = &webhook["clientConfig"]["service"];
+    let service =
+        cluster.find(SERVICES, text(reference, "/namespace"), text(reference, "/name"))?;
+    let is_own = service.namespace() == workload.namespace()
+        && traffic::selects_labels(&service, workload.at("/spec/template/metadata/labels"));
+    if !is_own || !traffic::selected(&service, cluster)?.is_empty() {
+        return None;
+    }
+
+    let message = format!("blocks its own Pods: {} has no Pod to admit them", service.id());
+    let remedy = "exclude them with the webhook's namespaceSelector or objectSelector";
+    Some(configuration.finding(Code::WebhookBlocksItself, &message).remedy(remedy))
 }
 
 /// A failed call to a webhook that a controller has recently reported. It may work again by now.

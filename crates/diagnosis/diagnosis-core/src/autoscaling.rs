@@ -30,6 +30,14 @@ pub(crate) fn explain(autoscaler: &Object<'_>, cluster: &Snapshot) -> Option<Fin
         .if_caused()
 }
 
+/// The autoscaler that scales an object.
+pub(crate) fn of_target<'a>(target: &Object<'_>, cluster: &'a Snapshot) -> Option<Object<'a>> {
+    cluster.objects(AUTOSCALERS, target.namespace()).find(|it| {
+        it.text("/spec/scaleTargetRef/name") == target.name()
+            && it.text("/spec/scaleTargetRef/kind").eq_ignore_ascii_case(target.kind)
+    })
+}
+
 fn at_max_replicas(autoscaler: &Object<'_>) -> Option<Finding> {
     let limited = autoscaler.condition("ScalingLimited")?;
     if limited["status"] != "True" || limited["reason"] != "TooManyReplicas" {

@@ -1,5 +1,6 @@
-//! Reads the timeline for the deletion of an object, and for the edits along a request's path.
+//! Reads the timeline for deletions, repeated edits, and the edits along a request's path.
 
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -9,14 +10,19 @@ use jiff::SignedDuration;
 use knarr_history_core::{Entry, NOT_SERVED, Show, Timeline, TimelineQuery, Verb};
 use knarr_json_core::from_value;
 
-use crate::timeline::{arguments, sentence, undo_command};
+use crate::timeline::{arguments, author, sentence, undo_command};
 use crate::{
-    Answer, Code, Finding, NAMESPACES, Reference, Snapshot, Target, Trace, regression, visible,
+    Answer, Code, Finding, NAMESPACES, Object, Reference, Snapshot, Target, Trace, autoscaling,
+    regression, visible,
 };
 
 const MAX_EDITS: usize = 5;
 /// How far before a past moment edits are listed.
 const LOOKBACK: SignedDuration = SignedDuration::from_hours(1);
+/// An edit that recurs this often, in this time and among this many, suggests a conflict.
+const MIN_REPEATS: i64 = 3;
+const REPEAT_MINUTES: i64 = 30;
+const MAX_COMPARED: usize = 30;
 
 /// The newest entries of an object, up to the moment of the snapshot.
 fn entries(
@@ -64,6 +70,46 @@ pub(crate) fn deletion(target: &Target, cluster: &Snapshot) -> Option<String> {
         lines.extend(undo_command(&entry).map(|command| format!("to bring it back: {command}")));
     }
     Some(lines.iter().flat_map(|line| ["\n  ", line.as_str()]).collect())
+}
+
+/// An edit that one user keeps making, as a GitOps tool does when it competes with a controller.
+pub(crate) fn repeated(
+    target: &Target,
+    object: &Object<'_>,
+    cluster: &Snapshot,
+) -> Option<Finding> {
+    // Each round takes two generations, so most objects need no request.
+    if object.count("/metadata/generation") < 2 * MIN_REPEATS {
+        return None;
+    }
+
+    let query = TimelineQuery { limit: MAX_COMPARED, ..TimelineQuery::default() };
+    let mut edits = entries(target, query, cluster)
+        .inspect_err(|error| cluster.note_unchecked(format!("repeated edits: {error}")))
+        .ok()?;
+    edits.retain(|it| it.time.as_ref().is_some_and(|it| cluster.is_recent(it, REPEAT_MINUTES)));
+
+    let mut counts = BTreeMap::<_, i64>::new();
+    for entry in &edits {
+        // Hidden and shortened values may differ although their lines are equal.
+        for change in entry.changes.iter().filter(|it| it.contains(" -> ") && !it.contains('…')) {
+            *counts.entry((author(entry), change.as_str())).or_default() += 1;
+        }
+    }
+    let frequent = counts.into_iter().filter(|(_, count)| *count >= MIN_REPEATS);
+    let ((user, change), count) = frequent.max_by_key(|(_, count)| *count)?;
+
+    let message = format!(
+        "{user} has made the same edit {count} times in {REPEAT_MINUTES} minutes, so something \
+         changes it back"
+    );
+    let autoscaler = autoscaling::of_target(object, cluster)
+        .filter(|_| change.starts_with("spec.replicas:"))
+        .map(|it| it.finding(Code::Hint, "also sets its replicas"));
+    let remedy = "leave the field to one writer, and remove it from the other's manifest";
+
+    let finding = Finding::new(Code::ConflictingEdits, message).suspicion().remedy(remedy);
+    Some(finding.because([Finding::detail(change)]).because(autoscaler))
 }
 
 /// The edits of the hour before a past moment. The past has no node facts to prove a problem.

@@ -81,6 +81,7 @@ mod target_ports;
 pub mod timeline;
 mod trace;
 mod traffic;
+mod unserved;
 mod volumes;
 mod workloads;
 
@@ -218,10 +219,13 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
     let tree = cluster.try_read(&target.path).unwrap_or(&knarr_json_core::Value::Null);
     let object = Object::new(&target.kind, tree);
     if diagnosis.as_ref().is_none_or(|finding| finding.is_suspicion) {
-        let unreached = traffic::of_workload(&object, cluster);
+        let mut suspicions = traffic::of_workload(&object, cluster);
+        suspicions.extend(unserved::check(&target.resource, &object, cluster));
+        suspicions.extend(edits::repeated(target, &object, cluster));
+
         diagnosis = match diagnosis {
-            Some(suspected) => Some(suspected.because(unreached)),
-            None => object.detail("").because(unreached).if_caused(),
+            Some(suspected) => Some(suspected.because(suspicions)),
+            None => object.detail("").because(suspicions).if_caused(),
         };
         diagnosis = diagnosis.and_then(|it| intent::without_intended(&object, it, cluster));
     }

@@ -14,7 +14,7 @@ use crate::policies::addresses;
 use crate::{Code, Finding, Object, Snapshot, facts, items, ports};
 
 const MAX_SHOWN: usize = 8;
-const LOOPBACK: [&str; 3] = ["127.0.0.1", "localhost", "[::1]"];
+pub(crate) const LOOPBACK: [&str; 3] = ["127.0.0.1", "localhost", "[::1]"];
 /// Flags whose value is the address that a server binds.
 const BIND_FLAGS: [&str; 5] = ["--host", "--bind", "--bind-address", "--listen", "--address"];
 

@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 
 use knarr_json_core::{Value, json};
 
+use crate::finding::abbreviated_list;
 use crate::ingress_backends::routes;
 use crate::intent::UNREADY_POD;
 use crate::object::singular;
@@ -224,7 +225,17 @@ impl Edit {
         let colon = if is_deletion { "" } else { ":" };
         let message = format!("{start} {revision}, when {}{colon}", change.summary());
         let cause = Finding::new(Code::LastChange, message).about(target.reference());
-        let cause = cause.because((!is_deletion).then_some(diff));
+        let cause = cause.because(if is_deletion { self.collected_with() } else { Some(diff) });
         finding.causes.push(cause.suspicion_if(!is_proven));
+    }
+
+    /// The owners of an object that the garbage collector has deleted.
+    fn collected_with(&self) -> Option<Finding> {
+        let owners = items(&self.old, "/metadata/ownerReferences")
+            .map(|it| format!("{}/{}", text(it, "/kind").to_lowercase(), text(it, "/name")));
+        let owners = abbreviated_list(owners);
+
+        (self.user.ends_with(":generic-garbage-collector") && !owners.is_empty())
+            .then(|| Finding::detail(format!("it was garbage-collected with its owner, {owners}")))
     }
 }

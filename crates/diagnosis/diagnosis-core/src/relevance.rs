@@ -1,7 +1,7 @@
 //! Decides whether an edit touches what a finding rests on. Being the last edit before a problem
 //! is no evidence by itself.
 
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
@@ -25,6 +25,12 @@ const SPECIFIC: [&str; 14] = [
     "tolerations",
     "topologySpreadConstraints",
     "updateStrategy",
+];
+
+/// Parts of the names of variables that hold credentials, or select the server that checks them.
+const LOGIN_WORDS: [&str; 14] = [
+    "addr", "auth", "conn", "cred", "dsn", "host", "key", "pass", "pwd", "secret", "token", "uri",
+    "url", "user",
 ];
 
 /// The fields from which a cause follows; `None` if most settings could lead to it, as to a crash.
@@ -72,7 +78,7 @@ fn basis(code: Code) -> Option<&'static [&'static str]> {
 
 /// A value that an edit has set or removed.
 struct ChangedField<'a> {
-    /// The keys that lead to it, without list indexes.
+    /// The keys that lead to it, without list indexes. The key of a variable is its name.
     path: Vec<&'a str>,
     new: &'a Value,
 }
@@ -80,6 +86,10 @@ struct ChangedField<'a> {
 fn changed_fields<'a>(old: &'a Value, new: &'a Value, path: &[&'a str]) -> Vec<ChangedField<'a>> {
     if old == new {
         return Vec::new();
+    }
+
+    if path.last() == Some(&"env") && (old.is_array() || new.is_array()) {
+        return changed_variables(old, new, path);
     }
 
     let maps = [old, new].into_iter().filter_map(Value::as_object);
@@ -100,6 +110,51 @@ fn changed_fields<'a>(old: &'a Value, new: &'a Value, path: &[&'a str]) -> Vec<C
         fields.push(ChangedField { path: path.to_vec(), new });
     }
     fields
+}
+
+/// Compares two `env` lists by name, so that an insertion does not change the items after it.
+fn changed_variables<'a>(
+    old: &'a Value,
+    new: &'a Value,
+    path: &[&'a str],
+) -> Vec<ChangedField<'a>> {
+    let by_name = |list: &'a Value| -> BTreeMap<&'a str, &'a Value> {
+        list.as_array().into_iter().flatten().map(|it| (text(it, "/name"), it)).collect()
+    };
+    let versions = [old, new].map(by_name);
+    let names: BTreeSet<&str> = versions.iter().flat_map(BTreeMap::keys).copied().collect();
+
+    let mut fields = Vec::new();
+    for name in names {
+        let [old, new] =
+            versions.each_ref().map(|it| it.get(name).copied().unwrap_or(&Value::Null));
+        let mut inner = path.to_vec();
+        inner.push(name);
+        fields.extend(changed_fields(old, new, &inner));
+    }
+    fields
+}
+
+/// Whether a field sets a variable that has nothing to do with a cause which names its subject.
+/// Such an edit only restarted the Pods.
+fn is_unrelated_variable(cause: &Finding, field: &ChangedField<'_>) -> bool {
+    use Code::*;
+    let mut keys = field.path.iter().skip_while(|key| **key != "env");
+    // The effect of a removed variable, a default, bears no trace of it.
+    let Some(name) = keys.nth(1).filter(|_| !field.new.is_null()) else { return false };
+
+    let value = field.new.as_str().filter(|it| !it.is_empty()).unwrap_or(name);
+    if cause.flattened().iter().any(|it| it.text.contains(name) || it.text.contains(value)) {
+        return false;
+    }
+
+    match cause.code {
+        AuthenticationFailed => !LOGIN_WORDS.iter().any(|it| name.to_lowercase().contains(it)),
+        CarriageReturn | Forbidden | HostNotFound | KeyNotFound | MountHidesFile
+        | MountIsDirectory | NoSpaceLeft | NotExecutable | ServiceLinkCollision
+        | VariableNotSet | VolumeLocked | WebhookBlocksItself | WrongArchitecture => true,
+        _ => false,
+    }
 }
 
 /// The deepest established finding of each branch.
@@ -130,7 +185,7 @@ fn rests_on(cause: &Finding, kind: &str, field: &ChangedField<'_>) -> bool {
         (["metadata", "labels", _], _) if !matches!(kind, "Pod" | "Node" | "Namespace") => false,
         ([.., "labels", key], Some(names)) => is_among(names) && mentions(&(key.to_string() + "=")),
         (_, Some(names)) => is_among(names),
-        (_, None) => kind != "Node" && !is_among(&SPECIFIC),
+        (_, None) => kind != "Node" && !is_among(&SPECIFIC) && !is_unrelated_variable(cause, field),
     }
 }
 

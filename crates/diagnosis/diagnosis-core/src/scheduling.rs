@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The prefix of the taints that stand for the conditions of a node.
-const CONDITION_TAINTS: &str = "node.kubernetes.io/";
+pub(crate) const CONDITION_TAINTS: &str = "node.kubernetes.io/";
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 
 /// Why a Pod has no node yet.

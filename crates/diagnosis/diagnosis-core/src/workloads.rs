@@ -10,8 +10,9 @@ use knarr_json_core::json;
 use crate::container::RESTART_MINUTES;
 use crate::references::dangling;
 use crate::{
-    Code, Finding, Object, PODS, SERVICES, Snapshot, conditions, deletion, denied, dependencies,
-    events, namespaces, pod, quantities, readiness, rollouts, scheduling, text, traffic,
+    Code, Finding, Object, PODS, SERVICES, Snapshot, admission, conditions, deletion, denied,
+    dependencies, events, namespaces, pod, quantities, readiness, rollouts, scheduling, text,
+    traffic,
 };
 
 pub(crate) const DAEMON_SETS: Resource = Resource::new("apps/v1", "daemonsets");
@@ -245,10 +246,13 @@ fn not_created(owner: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let mut causes = dependencies::of_admission(spec, owner.namespace(), cluster);
     causes.extend(namespaces::low_default_limits(spec, owner.namespace(), cluster));
     if causes.is_empty() {
-        causes.push(
-            denied::by_admission(message, cluster)
-                .unwrap_or(Finding::new(Code::PodCreationRejected, message)),
-        );
+        let mut rejection = denied::by_admission(message, cluster)
+            .unwrap_or(Finding::new(Code::PodCreationRejected, message));
+        if let Some(deadlock) = admission::deadlock(owner, message, cluster) {
+            // The other causes lead back to this workload.
+            rejection.causes = [deadlock].into();
+        }
+        causes.push(rejection);
     }
     causes.splice(..0, quantities::of_pod(spec));
     causes

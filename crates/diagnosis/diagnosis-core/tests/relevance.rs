@@ -69,3 +69,22 @@ fn deletion_of_a_volumes_node_is_blamed_with_its_user() {
     deletion.add_to(&mut finding, target, true);
     assert!(finding.to_string().contains("node/gone was deleted (user jane)"), "{finding}");
 }
+
+#[test]
+fn unrelated_variable_is_not_blamed_for_a_specific_cause() {
+    let password = json!({"name": "PASSWORD", "value": "a"});
+    let pod = |env: Value| json!({"kind": "Pod", "spec": {"containers": [{"env": env}]}});
+    let cases = [
+        (Code::AuthenticationFailed, "LOG_LEVEL", false),
+        (Code::AuthenticationFailed, "PGUSER", true),
+        (Code::NoSpaceLeft, "LOG_LEVEL", false),
+        (Code::ContainerExited, "LOG_LEVEL", true),
+    ];
+
+    for (code, name, expected) in cases {
+        let added = json!({"name": name, "value": "b"});
+        let insertion = edit(pod(json!([password])), pod(json!([added, password])));
+        let finding = Finding { code, ..Finding::default() };
+        assert_eq!(insertion.touches(&finding), expected, "{code:?} {name}");
+    }
+}

@@ -24,7 +24,7 @@ use crate::{
 /// The limit on checked addresses, because each costs API requests.
 const MAX_ADDRESSES: usize = 20;
 /// The size above which a mounted file is not searched for addresses.
-const MAX_FILE: usize = 16 << 10;
+pub(super) const MAX_FILE: usize = 16 << 10;
 /// The endings of the names of variables that hold a host.
 const HOST_VARIABLES: [&str; 6] = ["HOST", "HOSTNAME", "ADDR", "ADDRESS", "SERVER", "ENDPOINT"];
 
@@ -656,8 +656,11 @@ fn loopback(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
     let state =
         listeners.map_or("no container there serves it".into(), |sockets| sockets.summary());
     let message = format!("{}, which is the Pod itself, and {state}", used.subject());
-    let remedy =
-        "use the name of the server's Service; for a sidecar, correct the port or start it first";
+    let remedy = if port == Some(53) {
+        "use the nameserver in the container's /etc/resolv.conf: a Pod has no local resolver"
+    } else {
+        "use the name of the server's Service; for a sidecar, correct the port or start it first"
+    };
     let finding = Finding::new(Code::ConnectsToLoopback, message).because(hint).remedy(remedy);
     (!inspection.pod.is("/spec/hostNetwork")).then(|| finding.suspicion_if(!used.has_failed))
 }

@@ -4,6 +4,7 @@
 //! start, and an odd setting may be intended.
 
 mod addresses;
+mod bind_address;
 mod changes;
 mod commands;
 mod connections;
@@ -33,13 +34,14 @@ use crate::object::containers;
 use crate::{Code, Finding, Object, Role, Snapshot, facts, probes};
 
 /// The checks of a container. The more specific ones come first.
-const CHECKS: [fn(&Inspection<'_>) -> Vec<Finding>; 9] = [
+const CHECKS: [fn(&Inspection<'_>) -> Vec<Finding>; 10] = [
     commands::check,
     files::check,
     mounts::check,
     variables::check,
     permissions::check,
     connections::check,
+    bind_address::check,
     messages::check,
     changes::check,
     resources::check,
@@ -142,6 +144,10 @@ pub(crate) fn of_failing(
     let inspection = Inspection::new(container, output, cluster);
     let causes = Inspection { is_failing: true, has_pod_facts, ..inspection }.causes();
 
+    if causes.iter().any(|cause| cause.code == Code::ListensOnLoopback) {
+        // A slow start is only the default guess for a refused probe.
+        symptom.causes.retain(|general| general.code != Code::ProbeTooEarly);
+    }
     if causes.iter().any(|cause| !cause.is_suspicion) {
         // General advice would mislead beside a known cause.
         symptom.remedies.retain(|remedy| remedy.contains("kubectl logs"));

@@ -30,7 +30,7 @@ pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
     mounts
         .flat_map(|mount| checks.map(|check| check(mount)))
         .flatten()
-        .chain(data_outside(it))
+        .chain(data_outside(it).or_else(|| ephemeral_data(it)))
         .collect()
 }
 
@@ -54,6 +54,19 @@ fn data_outside(inspection: &Inspection<'_>) -> Option<Finding> {
         claim.title()
     );
     let remedy = format!("mount the volume at {path}");
+    Some(Finding::new(Code::DataOutsideVolume, message).suspicion().remedy(remedy))
+}
+
+/// A StatefulSet's data directory in an `emptyDir`. Other workloads commonly keep a cache there.
+fn ephemeral_data(inspection: &Inspection<'_>) -> Option<Finding> {
+    let mount = inspection.environment.mount_of(data_directory(inspection)?)?;
+    if mount.kind() != "emptyDir" || inspection.pod.controller()["kind"] != "StatefulSet" {
+        return None;
+    }
+
+    let message =
+        format!("the program keeps its data in {}, which is deleted with the Pod", mount.title());
+    let remedy = "if the data should persist, use volumeClaimTemplates";
     Some(Finding::new(Code::DataOutsideVolume, message).suspicion().remedy(remedy))
 }
 

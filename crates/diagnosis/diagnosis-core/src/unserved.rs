@@ -1,0 +1,89 @@
+//! Finds what a healthy object silently leaves undone. This is so often intended that it is
+//! reported only to a user who asks about that one object.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::{LabelSelector, ObjectKey};
+use knarr_pod_api_core::placement::Toleration;
+use serde::Deserialize as _;
+
+use crate::admission::DEFINITIONS;
+use crate::finding::abbreviated_list;
+use crate::scheduling::CONDITION_TAINTS;
+use crate::{
+    Answer, Code, Finding, NODES, Object, PODS, Snapshot, explainer_for, items, owners, text,
+};
+
+/// The time that a controller gets to report on a new object.
+const STATUS_MINUTES: i64 = 1;
+
+pub(crate) fn check(resource: &str, object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    match resource {
+        "daemonsets.apps" => tainted_nodes(object, cluster),
+        _ if explainer_for(resource).is_none() => missing_status(resource, object, cluster),
+        _ => None,
+    }
+}
+
+/// The nodes that a DaemonSet selects, but skips because of a taint.
+fn tainted_nodes(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let spec = set.at("/spec/template/spec");
+    let has_affinity = spec["affinity"]["nodeAffinity"].is_object();
+    if has_affinity || set.count("/status/desiredNumberScheduled") == 0 {
+        return None;
+    }
+
+    let tolerations = items(spec, "/tolerations").map(Toleration::deserialize);
+    let tolerations = tolerations.collect::<Result<Vec<_>, _>>().ok()?;
+    let selector = LabelSelector::from_map(&spec["nodeSelector"]);
+    let pods = cluster.owned(set, PODS);
+
+    let nodes = owners::first_page(&NODES.path(""), cluster).map(|it| Object::of(NODES, it));
+    let skipped = nodes.filter(|it| selector.matches(it.labels())).filter_map(|node| {
+        let taint = untolerated_taint(&node, &tolerations)?;
+        let has_pod = pods.iter().any(|it| it.text("/spec/nodeName") == node.name());
+        (!has_pod).then(|| format!("{} ({taint})", node.id()))
+    });
+    let skipped = abbreviated_list(skipped);
+
+    (!skipped.is_empty()).then(|| {
+        let message = format!("it has no Pod where it does not tolerate a taint: {skipped}");
+        let remedy = "if it should run there, add a toleration to its template";
+        Finding::new(Code::UntoleratedTaint, message).suspicion().remedy(remedy)
+    })
+}
+
+fn untolerated_taint(node: &Object<'_>, tolerations: &[Toleration]) -> Option<String> {
+    node.list("/spec/taints").find_map(|taint| {
+        let [key, value, effect] = ["/key", "/value", "/effect"].map(|at| text(taint, at));
+        // The controller adds tolerations for a node's conditions.
+        let is_tolerated = effect == "PreferNoSchedule"
+            || key.starts_with(CONDITION_TAINTS)
+            || tolerations.iter().any(|it| it.tolerates(key, value, effect));
+
+        let separator = if value.is_empty() { "" } else { "=" };
+        (!is_tolerated).then(|| format!("{key}{separator}{value}:{effect}"))
+    })
+}
+
+/// A custom object that lacks the status which its definition provides for.
+fn missing_status(resource: &str, object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let (_, version) = object.text("/apiVersion").split_once('/')?;
+    let is_new = cluster.is_recent(object.text("/metadata/creationTimestamp"), STATUS_MINUTES);
+    if is_new || !object.at("/status").is_null() {
+        return None;
+    }
+
+    let path = DEFINITIONS.object_path(&ObjectKey::new("", resource), "");
+    let Answer::Found(definition) = cluster.peek(&path)? else { return None };
+    let served = items(definition, "/spec/versions").find(|it| it["name"] == version)?;
+
+    served["subresources"]["status"].is_object().then(|| {
+        let message = "it has no status, so its controller may never have processed it";
+        let remedy = "check that the controller is running, and that its namespace and label \
+                      filters include this object";
+        Finding::new(Code::ControllerMissing, message).suspicion().remedy(remedy)
+    })
+}
