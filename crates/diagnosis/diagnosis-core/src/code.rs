@@ -50,6 +50,7 @@ impl Code {
 codes! {
     Detail {
         Condition "A condition or phase in the object's status",
+        ContainerRecycled "A container ran for a minute or more, and ended without an error",
         Healthy "No known problem",
         Hint "A similar name, label or object",
         LastChange "The change after which the problem began",
@@ -104,11 +105,11 @@ codes! {
         ClusterDnsNotUsed "A Pod does not use cluster DNS",
         CommandCompleted "A command ends and is restarted",
         ConfigurationChanged "Configuration changed after the container started",
+        ConflictingEdits "An edit is repeatedly changed back",
         ConnectsToLoopback "A program connects to its own Pod",
         ContainerExited "A container exits with an error",
         ContainerNotCreated "A container cannot be created",
         ContainerNotStopped "A container does not stop",
-        ContainerRecycled "A container ends without an error and is restarted",
         ContainersNotStarted "Containers are not started yet",
         ControllerMissing "No controller handles an object",
         CpuThrottled "A container is throttled at its CPU limit",
@@ -267,6 +268,7 @@ codes! {
         VolumeNotMounted "A volume is not mounted",
         VolumeNotShared "A local volume is requested for several nodes",
         VolumeReleased "A volume is Released",
+        WebhookBlocksItself "A webhook must admit its own Pods",
         WebhookCallFailed "A conversion, or a recent call to a webhook, has failed",
         WebhookDenied "A webhook denies the request, or fails closed",
         WrongArchitecture "A program is built for another machine",

@@ -7,7 +7,9 @@ use alloc::vec::Vec;
 
 use knarr_json_core::{Value, json};
 
+use crate::finding::abbreviated_list;
 use crate::ingress_backends::routes;
+use crate::intent::UNREADY_POD;
 use crate::object::singular;
 use crate::references::field_or;
 use crate::workloads::REPLICA_SETS;
@@ -135,7 +137,9 @@ pub fn works(target: &Target, cluster: &Snapshot) -> bool {
 
     // Logs only explain a failure that the status shows.
     let problem = cluster.at_log_moment(None, || crate::problem(target, cluster));
-    is_proven && problem.is_ok_and(|it| it.is_none_or(|it| it.is_suspicion))
+    // A Pod that is still starting is no problem, but may never work.
+    let is_working = |it: Finding| it.is_suspicion && !it.has(&UNREADY_POD);
+    is_proven && problem.is_ok_and(|it| it.is_none_or(is_working))
 }
 
 /// An object without the fields that controllers write; null for null.
@@ -221,7 +225,17 @@ impl Edit {
         let colon = if is_deletion { "" } else { ":" };
         let message = format!("{start} {revision}, when {}{colon}", change.summary());
         let cause = Finding::new(Code::LastChange, message).about(target.reference());
-        let cause = cause.because((!is_deletion).then_some(diff));
+        let cause = cause.because(if is_deletion { self.collected_with() } else { Some(diff) });
         finding.causes.push(cause.suspicion_if(!is_proven));
+    }
+
+    /// The owners of an object that the garbage collector has deleted.
+    fn collected_with(&self) -> Option<Finding> {
+        let owners = items(&self.old, "/metadata/ownerReferences")
+            .map(|it| format!("{}/{}", text(it, "/kind").to_lowercase(), text(it, "/name")));
+        let owners = abbreviated_list(owners);
+
+        (self.user.ends_with(":generic-garbage-collector") && !owners.is_empty())
+            .then(|| Finding::detail(format!("it was garbage-collected with its owner, {owners}")))
     }
 }
