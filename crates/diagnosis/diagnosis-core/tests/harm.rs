@@ -2,6 +2,7 @@
 
 use crate::golden::Server;
 
+const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: default}}";
 const NODE: &str = "{apiVersion: v1, kind: Node, metadata: {name: one}, \
     status: {allocatable: {cpu: '2', memory: 4Gi, pods: '9'}}}";
 
@@ -12,7 +13,7 @@ fn check(target: &str, objects: &str, [harmless, harmful]: [&str; 2]) {
     for (value, is_healthy) in [(harmless, true), (harmful, false)] {
         let objects = objects.replace('$', value).replace('\n', "").replace(';', "\n---\n");
         let objects = objects.replace("metadata: {", "metadata: {namespace: default, uid: u, ");
-        let server = Server::new(&format!("{NODE}\n---\n{objects}"));
+        let server = Server::new(&format!("{NAMESPACE}\n---\n{NODE}\n---\n{objects}"));
 
         let answer = server.reply(&format!("why {target}"));
         assert_eq!(answer.contains("has no known problems"), is_healthy, "{value}: {answer}");
