@@ -318,7 +318,7 @@ fn describe_appends_a_diagnosis_with_why_or_on_a_terminal() {
     alone(|machine| {
         let _server = serve(machine);
         let side = Side::new(machine, "ns-one", machine.binary());
-        side.run("kubectl create service clusterip orphan --tcp 80");
+        side.run("kubectl create service nodeport orphan --tcp 80");
 
         let why = side.run(&format!("{} why service/orphan", machine.binary().display()));
         let indented: String = why.lines().map(|line| format!("  {line}\n")).collect();
