@@ -2,6 +2,7 @@
 //! CustomResourceDefinitions.
 
 use alloc::format;
+use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
 use knarr_json_core::Value;
@@ -9,7 +10,8 @@ use knarr_json_core::Value;
 use crate::denied::between;
 use crate::references::dangling;
 use crate::{
-    Code, Finding, Object, SERVICES, Snapshot, conditions, events, inspection, logs, text, traffic,
+    Code, Finding, Object, SERVICES, Snapshot, conditions, events, inspection, items, logs, text,
+    traffic,
 };
 
 const ADMISSION: &str = "admissionregistration.k8s.io/v1";
@@ -25,6 +27,7 @@ pub(crate) const WEBHOOKS: [(&str, Resource); 2] = [
 const FAILED_CREATIONS: &str = "/api/v1/events?fieldSelector=reason%3DFailedCreate&limit=500";
 /// The age up to which a failed call is reported: above the longest back-off of a controller.
 const CALL_MINUTES: i64 = 20;
+const MAX_GUARDS: usize = 5;
 
 /// The policy and binding resources that go with an object: mutating or validating.
 fn resources(object: &Object<'_>) -> [Resource; 2] {
@@ -83,6 +86,24 @@ pub(crate) fn deadlock(workload: &Object<'_>, error: &str, cluster: &Snapshot) -
     let message = format!("blocks its own Pods: {} has no Pod to admit them", service.id());
     let remedy = "exclude them with the webhook's namespaceSelector or objectSelector";
     Some(configuration.finding(Code::WebhookBlocksItself, &message).remedy(remedy))
+}
+
+/// The policies and webhooks whose rules cover the creation of a resource in the core group.
+pub(crate) fn guards_of_creation(resource: Resource, cluster: &Snapshot) -> Vec<Finding> {
+    let wanted = [("/apiGroups", ""), ("/operations", "CREATE"), ("/resources", resource.plural)];
+    let covers = |rule: &Value| {
+        wanted.iter().all(|(list, name)| items(rule, list).any(|it| *it == *name || *it == "*"))
+    };
+
+    let policies = cluster.objects(POLICIES, "");
+    let policies =
+        policies.filter(|it| it.list("/spec/matchConstraints/resourceRules").any(covers));
+    let webhooks = WEBHOOKS.into_iter().flat_map(|(_, it)| cluster.objects(it, ""));
+    let webhooks = webhooks
+        .filter(|it| it.list("/webhooks").any(|webhook| items(webhook, "/rules").any(covers)));
+
+    let guards = policies.chain(webhooks).take(MAX_GUARDS);
+    guards.map(|it| it.finding(Code::Hint, "may deny its creation").suspicion()).collect()
 }
 
 /// A failed call to a webhook that a controller has recently reported. It may work again by now.

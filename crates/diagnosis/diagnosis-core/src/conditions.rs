@@ -56,6 +56,8 @@ const REQUIRED: &[&str] = &[
 /// Words in the condition types and phases that a user may have asked for.
 const DELIBERATE: &[&str] =
     &["Disabled", "Hibernated", "Hibernating", "Idle", "Paused", "Stopped", "Suspended"];
+/// The reasons of an object that is no longer ready because it has done its work.
+const FINISHED: [&str; 5] = ["Complete", "Completed", "Done", "Finished", "Succeeded"];
 /// Lists in a status whose items have conditions: the list, the word for an item, and its name.
 const NESTED: [(&str, &str, &str); 4] = [
     ("/status/parents", "parent", "/parentRef/name"),
@@ -85,7 +87,8 @@ pub(crate) fn of_any_kind(object: &Object<'_>) -> Vec<Finding> {
         let names = ["/type", "/reason"].map(|at| text(condition, at));
         let is_failure = names.into_iter().any(is_negative)
             || (has_word(names[0], REQUIRED) && condition["status"] == "False");
-        let is_deliberate = names.into_iter().any(|it| has_word(it, DELIBERATE));
+        let is_deliberate = names.into_iter().any(|it| has_word(it, DELIBERATE))
+            || (matches!(names[0], "Ready" | "Available") && FINISHED.contains(&names[1]));
 
         if is_failure || !is_ready {
             found.push(describe(condition).suspicion_if(is_ready || is_deliberate || !is_failure));

@@ -10,6 +10,7 @@ use knarr_json_core::Value;
 
 use crate::admission::API_SERVICES;
 use crate::finding::quoted;
+use crate::workloads::DEPLOYMENTS;
 use crate::{
     Code, Finding, NODES, Object, PODS, Snapshot, Target, denied, events, owners, text, volumes,
 };
@@ -26,6 +27,7 @@ const FINALIZERS: &[(&str, &str)] = &[
     (CRD_CLEANUP, "waiting for its objects to be deleted"),
 ];
 const CRD_CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
+const OPERATOR_WORDS: [&str; 3] = ["controller", "manager", "operator"];
 /// The number of remaining kinds that are followed, and of the objects of each.
 const MAX_KINDS: usize = 20;
 const MAX_OBJECTS: usize = 3;
@@ -82,11 +84,30 @@ fn explain_finalizer(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) -
     let name = quoted(object.name());
     let flag = object.namespace_flag();
     Finding::new(Code::FinalizerPending, message)
+        .because(failing_operator(object, finalizer, cluster))
         .remedy("check that the controller is running, and read its logs")
         .remedy(format!(
             "only if the controller is gone for good (this skips its cleanup): kubectl patch \
              {kind} {name}{flag} --type=merge -p '{{\"metadata\":{{\"finalizers\":null}}}}'"
         ))
+}
+
+/// The problem of an operator that is named after the object's kind or a word of the finalizer.
+fn failing_operator(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) -> Option<Finding> {
+    let is_candidate = |deployment: &Object<'_>| {
+        let (roles, subjects): (Vec<_>, Vec<_>) =
+            deployment.name().split('-').partition(|word| OPERATOR_WORDS.contains(word));
+        let mut words = finalizer.split(['.', '/', '-']).chain([object.kind]);
+        !roles.is_empty() && words.any(|word| subjects.contains(&word))
+    };
+
+    let deployments = owners::first_page(&DEPLOYMENTS.path(""), cluster);
+    let candidates = deployments.map(|tree| Object::of(DEPLOYMENTS, tree)).filter(is_candidate);
+    let problem = candidates
+        .take(MAX_OBJECTS)
+        .find_map(|it| owners::problem(&DEPLOYMENTS.to_string(), &it, cluster))?;
+
+    Some(Finding::detail("by its name, this may be the controller").suspicion().because([problem]))
 }
 
 /// The field manager that added a finalizer.

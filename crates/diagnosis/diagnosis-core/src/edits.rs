@@ -7,8 +7,9 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 
 use jiff::SignedDuration;
+use knarr_api_core::encoded;
 use knarr_history_core::{Entry, NOT_SERVED, Show, Timeline, TimelineQuery, Verb};
-use knarr_json_core::from_value;
+use knarr_json_core::{Value, from_value};
 
 use crate::timeline::{arguments, author, sentence, undo_command};
 use crate::{
@@ -44,16 +45,42 @@ fn entries(
     }
 }
 
-fn dated_sentence(entry: &Entry) -> String {
+pub(crate) fn dated_sentence(entry: &Entry) -> String {
     let time = entry.time.as_ref().map(|time| format!(" at {time}")).unwrap_or_default();
     visible(&(sentence(entry) + &time))
 }
 
-/// Lines on who deleted an object, and how to see it or bring it back; `None` if that is unknown.
-pub(crate) fn deletion(target: &Target, cluster: &Snapshot) -> Option<String> {
+/// An object's newest entry, if that is known to be its deletion.
+pub(crate) fn last_deletion(target: &Target, cluster: &Snapshot) -> Option<Entry> {
     let query = TimelineQuery { show: Show::Undoable, limit: 1, ..TimelineQuery::default() };
     let newest = entries(target, query, cluster).ok()?.into_iter().next();
-    let entry = newest.filter(|it| it.verb == Verb::Deleted)?;
+    newest.filter(|it| it.verb == Verb::Deleted)
+}
+
+/// The last hour's newest deletions in a collection, each with the object as it was.
+pub(crate) fn recently_deleted<'a>(
+    collection: &Target,
+    cluster: &'a Snapshot,
+) -> Option<Vec<(Entry, &'a Value)>> {
+    let since = cluster.now.checked_sub(LOOKBACK).ok()?.to_string();
+    let query = TimelineQuery { since, limit: MAX_COMPARED, ..TimelineQuery::default() };
+    let edits = entries(collection, query, cluster).ok()?;
+
+    let mut deleted = Vec::new();
+    for entry in edits.into_iter().filter(|it| it.verb == Verb::Deleted).take(MAX_EDITS) {
+        let before = entry.revision.saturating_sub(1);
+        let list = collection.path.trim_end_matches('/');
+        let path = format!("/at/{before}{list}/{}", encoded(&entry.object.name));
+        if let Some(Answer::Found(tree)) = cluster.peek(&path) {
+            deleted.push((entry, tree));
+        }
+    }
+    Some(deleted)
+}
+
+/// Lines on who deleted an object, and how to see it or bring it back; `None` if that is unknown.
+pub(crate) fn deletion(target: &Target, cluster: &Snapshot) -> Option<String> {
+    let entry = last_deletion(target, cluster)?;
 
     let before = entry.revision.saturating_sub(1);
     let mut lines = Vec::from([

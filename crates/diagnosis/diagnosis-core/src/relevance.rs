@@ -69,6 +69,8 @@ fn basis(code: Code) -> Option<&'static [&'static str]> {
         ScaledToZero => &["replicas"],
         AtMaxReplicas => &["maxReplicas", "metrics"],
         Suspended => &["suspend", "parallelism"],
+        // Any edit would have started the rollout.
+        RolloutBlockedByOldPods => &["strategy", "resources", "ports", "affinity", "volumes"],
         RolloutPaused => &["paused"],
         ConfigurationChanged => &["data"],
         _ => return None,
@@ -168,6 +170,9 @@ fn rests_on(cause: &Finding, kind: &str, field: &ChangedField<'_>) -> bool {
     let mentions = |word: &str| cause.flattened().iter().any(|it| it.text.contains(word));
     let is_among = |names: &[&str]| field.path.iter().any(|key| names.contains(key));
 
+    if cause.text.starts_with("init container ") && is_among(&["containers"]) {
+        return false;
+    }
     if cause.code == Code::ObjectNotFound {
         return cause.objects.iter().any(|missing| *field.new == missing.name.as_str());
     }

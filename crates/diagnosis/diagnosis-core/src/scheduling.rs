@@ -155,7 +155,9 @@ fn describe_group(pod: &Object<'_>, objections: &[Objection], nodes: &[&str]) ->
         [only] => format!("node/{only}"),
         _ => format!("{} nodes", nodes.len()),
     };
-    let reasons: Vec<String> = objections.iter().map(|it| describe_objection(pod, it)).collect();
+    let mut reasons: Vec<String> =
+        objections.iter().map(|it| describe_objection(pod, it)).collect();
+    reasons.dedup();
     format!("{subject}: {}", reasons.join("; "))
 }
 

@@ -149,6 +149,10 @@ fn delivery_problem(
     let ready: Vec<_> = pods.iter().copied().filter(pod::is_ready).collect();
     let summary = match (ready.len(), pods.len()) {
         (0, _) => "has no ready endpoints".into(),
+        // The port may be right, and the server not yet started.
+        _ if port_problems.iter().any(|it| !it.is_suspicion && it.code == Code::NotListening) => {
+            "has Ready Pods that refuse connections".into()
+        }
         _ if port_problems.iter().any(|it| !it.is_suspicion) => {
             "has a port that does not match its Pods".into()
         }

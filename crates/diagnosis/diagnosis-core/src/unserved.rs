@@ -6,14 +6,18 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{LabelSelector, ObjectKey};
+use knarr_json_core::Value;
 use knarr_pod_api_core::placement::Toleration;
 use serde::Deserialize as _;
 
 use crate::admission::DEFINITIONS;
 use crate::finding::abbreviated_list;
+use crate::ingress_backends::forwarded_routes;
 use crate::scheduling::CONDITION_TAINTS;
+use crate::timeline::undo_command;
 use crate::{
-    Answer, Code, Finding, NODES, Object, PODS, Snapshot, explainer_for, items, owners, text,
+    Answer, Code, Finding, NODES, Object, PODS, Snapshot, Target, demand, edits, explainer_for,
+    items, owners, text,
 };
 
 /// The time that a controller gets to report on a new object.
@@ -22,9 +26,29 @@ const STATUS_MINUTES: i64 = 1;
 pub(crate) fn check(resource: &str, object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     match resource {
         "daemonsets.apps" => tainted_nodes(object, cluster),
+        "services" => deleted_ingress(object, cluster),
         _ if explainer_for(resource).is_none() => missing_status(resource, object, cluster),
         _ => None,
     }
+}
+
+/// The recent deletion of the last Ingress of a Service.
+fn deleted_ingress(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let ingresses = Target::find("ingresses", service.namespace(), "", cluster)?;
+    let was_route = |tree: &Value| {
+        let mut paths = forwarded_routes(&Object::new("ingress", tree));
+        paths.any(|(_, path)| text(path, "/backend/service/name") == service.name())
+    };
+
+    let deleted = edits::recently_deleted(&ingresses, cluster)?;
+    let (entry, _) = deleted.into_iter().find(|(_, tree)| was_route(tree))?;
+    if demand::is_published(service, cluster) {
+        return None;
+    }
+
+    let message = format!("no Ingress leads to it since {}", edits::dated_sentence(&entry));
+    let remedy = format!("if it is still needed: {}", undo_command(&entry)?);
+    Some(Finding::new(Code::NoRoute, message).suspicion().remedy(remedy))
 }
 
 /// The nodes that a DaemonSet selects, but skips because of a taint.

@@ -8,11 +8,11 @@ use knarr_api_core::Resource;
 use knarr_json_core::json;
 
 use crate::container::RESTART_MINUTES;
-use crate::references::dangling;
+use crate::references::{dangling, missing};
 use crate::{
-    Code, Finding, Object, PODS, SERVICES, Snapshot, admission, conditions, deletion, denied,
-    dependencies, events, namespaces, pod, quantities, readiness, rollouts, scheduling, text,
-    traffic,
+    Code, Finding, Object, PODS, SERVICE_ACCOUNTS, SERVICES, Snapshot, admission, conditions,
+    deletion, denied, dependencies, events, namespaces, pod, quantities, readiness, rollouts,
+    scheduling, text, traffic,
 };
 
 pub(crate) const DAEMON_SETS: Resource = Resource::new("apps/v1", "daemonsets");
@@ -212,7 +212,25 @@ pub(crate) fn daemon_set(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding
         )
         .remedy("delete the Pods, or use RollingUpdate")
     });
+    let held = held.or_else(|| halted_update(set, outdated));
     counted(set, set.count("/status/numberReady"), wanted, Vec::from_iter(held), cluster)
+}
+
+/// A DaemonSet's rolling update that may not replace another Pod.
+fn halted_update(set: &Object<'_>, outdated: i64) -> Option<Finding> {
+    let setting = set.at("/spec/updateStrategy/rollingUpdate/maxUnavailable");
+    let limit = setting.as_i64().or_else(|| {
+        let percent: i64 = setting.as_str()?.strip_suffix('%')?.parse().ok()?;
+        let nodes = set.count("/status/desiredNumberScheduled");
+        Some(nodes.saturating_mul(percent).saturating_add(99) / 100)
+    })?;
+
+    let is_halted = outdated > 0 && limit > 0 && set.count("/status/numberUnavailable") >= limit;
+    let message = format!(
+        "{outdated} Pods have an old revision: unavailable Pods use up maxUnavailable ({limit})"
+    );
+    let remedy = "repair them or exclude their nodes, or raise maxUnavailable";
+    is_halted.then(|| Finding::new(Code::UpdateHeld, message).suspicion().remedy(remedy))
 }
 
 /// Why Pods were not created, if there are fewer than wanted, and the problems of those that exist.
@@ -252,10 +270,22 @@ fn not_created(owner: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
             // The other causes lead back to this workload.
             rejection.causes = [deadlock].into();
         }
-        causes.push(rejection);
+        causes.push(rejection.because(default_account(owner, message, cluster)));
     }
     causes.splice(..0, quantities::of_pod(spec));
     causes
+}
+
+/// The default ServiceAccount that `error` misses. A controller creates it, unless that is denied.
+fn default_account(owner: &Object<'_>, error: &str, cluster: &Snapshot) -> Option<Finding> {
+    if !error.contains("serviceaccount \"default\" not found") {
+        return None;
+    }
+
+    let account = missing(SERVICE_ACCOUNTS, owner.namespace(), "default", cluster)?;
+    let remedy = format!("kubectl create serviceaccount default{}", owner.namespace_flag());
+    let guards = admission::guards_of_creation(SERVICE_ACCOUNTS, cluster);
+    Some(Finding::detail(account.text).because(guards).remedy(remedy))
 }
 
 /// The problems of some Pods. Pods with the same causes share a finding.

@@ -144,7 +144,7 @@ impl Server {
         for object in self.history.values() {
             let name = text(object, "/metadata/name");
             let is_selected = query.starts_with(&format!("resource={}", plural(object)))
-                && query.contains(&format!("&name={name}&"));
+                && (query.contains(&format!("&name={name}&")) || query.contains("&name=&"));
 
             for mut entry in items(object, "/edits").filter(|_| is_selected).cloned() {
                 entry["object"] = json!({"apiVersion": object["apiVersion"], "kind": object["kind"],

@@ -80,6 +80,7 @@ fn stopped_custom_resource_is_healthy() {
     let objects = "{apiVersion: example.com/v1, kind: Widget, metadata: {name: a},
         status: {conditions: [{type: Ready, status: 'False', reason: $}]}}";
     check("widget/a", objects, ["Hibernated", "Timeout"]);
+    check("widget/a", objects, ["Completed", "CompletedWithErrors"]);
 }
 
 #[test]

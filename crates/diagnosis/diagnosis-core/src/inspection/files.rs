@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use knarr_pod_facts_core::{ExecError, FileFacts, Inode, PathSource};
 
 use super::environment::Mount;
-use super::{Inspection, commands};
+use super::{Inspection, api_objects, commands};
 use crate::finding::abbreviated_list;
 use crate::object::containers;
 use crate::{CONFIG_MAPS, Code, Finding, Object, dependencies, items, logs, text};
@@ -64,7 +64,9 @@ impl<'a> File<'a> {
                 !rest.starts_with(is_part) && !rest.contains('/') && !rest.starts_with(": line")
             }),
         };
-        self.inspection.line_where(|line| is_named(line) && logs::mentions(line, phrases)).is_some()
+
+        let error = self.inspection.line_where(|it| is_named(it) && logs::mentions(it, phrases));
+        error.is_some_and(|line| api_objects::object_of(self.inspection, line).is_none())
     }
 
     fn explain(&self) -> Option<Finding> {

@@ -4,6 +4,7 @@
 //! start, and an odd setting may be intended.
 
 mod addresses;
+mod api_objects;
 mod bind_address;
 mod changes;
 mod commands;
@@ -34,12 +35,13 @@ use crate::object::containers;
 use crate::{Code, Finding, Object, Role, Snapshot, facts, probes};
 
 /// The checks of a container. The more specific ones come first.
-const CHECKS: [fn(&Inspection<'_>) -> Vec<Finding>; 10] = [
+const CHECKS: [fn(&Inspection<'_>) -> Vec<Finding>; 11] = [
     commands::check,
     files::check,
     mounts::check,
     variables::check,
     permissions::check,
+    api_objects::check,
     connections::check,
     bind_address::check,
     messages::check,

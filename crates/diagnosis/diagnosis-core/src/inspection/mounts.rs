@@ -4,8 +4,10 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use super::environment::Mount;
-use super::{Inspection, commands};
-use crate::object::containers;
+use super::{Inspection, commands, messages};
+use crate::credentials::decoded;
+use crate::finding::abbreviated_list;
+use crate::object::{containers, pairs};
 use crate::references::alternatives;
 use crate::{Code, Finding, Object, items, text};
 
@@ -31,7 +33,28 @@ pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
         .flat_map(|mount| checks.map(|check| check(mount)))
         .flatten()
         .chain(data_outside(it).or_else(|| ephemeral_data(it)))
+        .chain(credential_with_newline(it))
         .collect()
+}
+
+/// A mounted credential that ends with a newline. It counts only after a failed login.
+fn credential_with_newline(inspection: &Inspection<'_>) -> Option<Finding> {
+    inspection.line_with(messages::AUTHENTICATION)?;
+    let has_newline = |stored: &str| {
+        let value = decoded(stored);
+        value.ends_with('\n') && value.split_whitespace().count() == 1
+    };
+
+    let sources = inspection.environment.mounts.iter().filter_map(|mount| mount.source);
+    sources.filter(|source| source.kind == "secret").find_map(|secret| {
+        let values = pairs(secret.at("/data")).filter(|(_, stored)| has_newline(stored));
+        let keys = abbreviated_list(values.map(|(key, _)| key));
+
+        let message = format!("is mounted, and has a newline at the end of {keys}");
+        let remedy = "store the value without it: echo -n, printf or --from-literal";
+        let finding = secret.finding(Code::StrayCharacters, &message).suspicion().remedy(remedy);
+        (!keys.is_empty()).then_some(finding)
+    })
 }
 
 /// A data directory that is not in the persistent volume that the container mounts.
