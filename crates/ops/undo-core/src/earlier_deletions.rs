@@ -1,5 +1,6 @@
 //! Finds the deletions before an edit, which the user may have meant to take back.
 
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -49,22 +50,45 @@ pub(crate) async fn note_on_contents(
     };
     let timeline: Timeline = call(api, Method::Get, query.path()).await?;
 
-    let deletions: Vec<&Entry> = timeline
-        .entries
-        .iter()
-        .filter(|entry| entry.verb != Verb::Finalized)
-        .take_while(|entry| entry.verb == Verb::Deleted && entry.object != deletion.object)
-        .filter(|entry| is_shortly_before(entry, deletion))
-        .collect();
-    let Some(oldest) = deletions.last() else { return Ok(None) };
+    let edits = cleanup_before(deletion, &timeline.entries);
+    let deletions: Vec<_> = edits.iter().filter(|entry| entry.verb == Verb::Deleted).collect();
+    let Some((start, oldest)) = edits.last().zip(deletions.last()) else { return Ok(None) };
 
     Ok(Some(format!(
         "objects that were deleted just before it stay deleted ({}, beginning with {}); \
          --at {} includes them",
         deletions.len(),
         oldest.object,
-        oldest.revision.saturating_sub(1)
+        start.revision.saturating_sub(1)
     )))
+}
+
+/// The series of deletions before that of a Namespace, newest first. It includes the write with
+/// which Helm marks a release as uninstalling, since such a release cannot be upgraded.
+fn cleanup_before<'a>(deletion: &Entry, entries: &'a [Entry]) -> Vec<&'a Entry> {
+    let mut edits = Vec::new();
+    let mut releases = BTreeSet::new();
+
+    for entry in entries.iter().filter(|entry| entry.verb != Verb::Finalized) {
+        if entry.object == deletion.object || !is_shortly_before(entry, deletion) {
+            break;
+        }
+        match (entry.verb, helm_release(entry)) {
+            (Verb::Deleted, release) => releases.extend(release),
+            (Verb::Changed, Some(release)) if releases.contains(release) => {
+                releases.remove(release);
+            }
+            _ => break,
+        }
+        edits.push(entry);
+    }
+    edits
+}
+
+/// The release of an object in Helm's storage.
+fn helm_release(entry: &Entry) -> Option<&str> {
+    let versioned = entry.object.name.strip_prefix("sh.helm.release.v1.")?;
+    versioned.rsplit_once(".v").map(|(release, _)| release)
 }
 
 /// True if no times are recorded, as in the short history of an external etcd.
