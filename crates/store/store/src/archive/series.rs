@@ -522,7 +522,8 @@ impl Reader {
 
     fn fill(&mut self, offset: u64, len: u64) -> Result<(), PastError> {
         let len = usize::try_from(len).map_err(|_| self.damaged(offset))?;
-        self.bytes.resize(len, 0);
+        // Without optimisation, `resize` writes byte by byte and dominates a scan.
+        self.bytes = vec![0; len];
         self.file.read_at(offset, &mut self.bytes).map_err(|error| self.io(&error))
     }
 
