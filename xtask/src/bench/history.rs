@@ -15,6 +15,7 @@ const PORT: u16 = 6443;
 const CHANGES: usize = 100_000;
 /// Enough that a clock tick is far below one per cent of their CPU time.
 const MEASURED_WRITES: usize = 30_000;
+const ROUNDS: usize = 3;
 const WRITERS: usize = 8;
 const OBJECTS: usize = 100;
 const SHOP: &str = "/api/v1/namespaces/shop";
@@ -24,7 +25,7 @@ pub(super) fn history(site: &Site) -> Outcome<Vec<Row>> {
     let data = site.dir.join("history");
     let server = Process::api_server(site, &data, PORT)?;
     create_and_delete_shop(&mut Connection::open(&data.join("pki"), PORT)?)?;
-    write(&data, CHANGES)?;
+    write(&data, PORT, CHANGES)?;
 
     let mut rows = Vec::new();
     for arguments in ["history -n shop", "undo namespace/shop --dry-run"] {
@@ -66,22 +67,29 @@ fn time(command: &mut Command) -> Outcome<f64> {
     Ok(ms(elapsed))
 }
 
-/// Compares two groups of one member: group version 3 records no users.
+/// Compares two groups of one member: group version 3 records no users. They run at the same time,
+/// so that a change of the machine's speed affects both.
 pub(super) fn authors(site: &Site) -> Outcome<Vec<Row>> {
     let mut ratios = Vec::new();
-    for _ in 0..RUNS {
-        ratios.push(cpu_of_writes(site, "4")? / cpu_of_writes(site, "3")?);
+    let measure = |version, port| cpu_of_writes(site, version, port).map_err(|it| it.to_string());
+
+    for _ in 0..ROUNDS {
+        let (with_users, without_users) = std::thread::scope(|scope| {
+            let baseline = scope.spawn(|| measure("3", PORT + 100));
+            (measure("4", PORT), baseline.join())
+        });
+        ratios.push(with_users? / without_users.map_err(|_| "the baseline panicked")??);
     }
     Ok(vec![Row::new("CPU of a write, with its user to without", "ratio", ratios).at_most(1.03)])
 }
 
-fn cpu_of_writes(site: &Site, group_version: &str) -> Outcome<f64> {
-    let data = site.dir.join("authors");
+fn cpu_of_writes(site: &Site, group_version: &str, port: u16) -> Outcome<f64> {
+    let data = site.dir.join(format!("authors-{group_version}"));
     let flags = ["--site", "a", "--group-version", group_version];
-    let server = Process::api_server_with(site, &data, PORT, &flags)?;
+    let server = Process::api_server_with(site, &data, port, &flags)?;
 
     let before = server.cpu()?;
-    write(&data, MEASURED_WRITES)?;
+    write(&data, port, MEASURED_WRITES)?;
     let ticks = server.cpu()? - before;
 
     drop(server);
@@ -90,11 +98,12 @@ fn cpu_of_writes(site: &Site, group_version: &str) -> Outcome<f64> {
 }
 
 /// Makes `count` changes in the namespace `default`.
-fn write(data: &Path, count: usize) -> Outcome<()> {
+fn write(data: &Path, port: u16, count: usize) -> Outcome<()> {
     std::thread::scope(|scope| {
         let mut writers = Vec::new();
         for number in 0..WRITERS {
-            let work = move || update(data, number, count / WRITERS).map_err(|it| it.to_string());
+            let work =
+                move || update(data, port, number, count / WRITERS).map_err(|it| it.to_string());
             writers.push(scope.spawn(work));
         }
 
@@ -105,8 +114,8 @@ fn write(data: &Path, count: usize) -> Outcome<()> {
     })
 }
 
-fn update(data: &Path, number: usize, count: usize) -> Outcome<()> {
-    let mut api = Connection::open(&data.join("pki"), PORT)?;
+fn update(data: &Path, port: u16, number: usize, count: usize) -> Outcome<()> {
+    let mut api = Connection::open(&data.join("pki"), port)?;
     let config_maps = "/api/v1/namespaces/default/configmaps";
     api.send("POST", config_maps, &config_map(number, 0))?;
 
