@@ -86,6 +86,51 @@ fn setting_of_a_volume_overrides_the_default_of_the_cluster() {
     }
 }
 
+/// Provisions a claim whose StorageClass sets `keepDeleted`, and returns the plans.
+fn provision(sim: &mut Sim, keep_deleted: &str) -> String {
+    sim.put(json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
+        "metadata": {"name": "disk"}, "provisioner": LOCAL_PATH_PROVISIONER,
+        "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
+        "parameters": {"keepDeleted": keep_deleted}}));
+
+    let annotations = json!({"volume.kubernetes.io/selected-node": "n1",
+        "volume.kubernetes.io/storage-provisioner": LOCAL_PATH_PROVISIONER,
+        "volume.beta.kubernetes.io/storage-provisioner": LOCAL_PATH_PROVISIONER});
+    sim.put(json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+        "metadata": {"name": "data", "namespace": "x", "uid": "old", "annotations": annotations},
+        "spec": {"storageClassName": "disk", "accessModes": ["ReadWriteOnce"],
+            "volumeMode": "Filesystem", "resources": {"requests": {"storage": "1Gi"}}},
+        "status": {"phase": "Pending"}}));
+    run_plans(sim)
+}
+
+#[test]
+fn class_parameter_overrides_the_default_of_the_cluster() {
+    for (default, parameter, expected) in [("false", "true", true), ("true", "false", false)] {
+        let mut provisioning = cluster(default);
+        let plans = provision(&mut provisioning, parameter);
+        assert!(!plans.contains("Warning"), "{plans}");
+        let volume = first_volume(&provisioning);
+        let setting = volume["metadata"]["annotations"][KEEP_DELETED].as_str().unwrap();
+
+        // The setting outlives the claim and the class.
+        let mut sim = cluster(default);
+        put_annotated(&mut sim, released("pvc-old"), KEEP_DELETED, setting);
+        assert_eq!(is_kept(&first_volume(&sim)), expected, "{parameter}");
+    }
+}
+
+#[test]
+fn invalid_class_parameter_fails_provisioning() {
+    for parameter in ["yes", "True"] {
+        let mut sim = cluster("true");
+        let plans = provision(&mut sim, parameter);
+
+        assert!(plans.contains(r#"keepDeleted must be "true" or "false""#), "{plans}");
+        assert!(sim.all("persistentvolumes").is_empty(), "{plans}");
+    }
+}
+
 #[test]
 fn expired_volume_stays_until_its_node_has_removed_the_directory() {
     let mut sim = with_kept_volume();
