@@ -46,6 +46,12 @@ fn assert_objects_work(machine: &Machine) {
     assert_eq!(machine.values("controllerrevisions", ".items[*].metadata.name").len(), 1);
 }
 
+/// The cluster's default for keeping deleted volumes; empty if it is not set.
+fn keep_deleted(machine: &Machine) -> String {
+    let path = r".metadata.annotations.local-path\.knarr\.io/keep-deleted";
+    machine.value("namespace/kube-system", path)
+}
+
 /// Starts on the state of a release, as after a reboot.
 fn opens_the_state_of(machine: &Machine, release: &str) {
     let mut tar = Command::new("tar");
@@ -64,6 +70,7 @@ fn opens_the_state_of(machine: &Machine, release: &str) {
     machine.wait("pod/rich", "jsonpath={.status.containerStatuses[0].restartCount}=1");
     machine.wait("pod/batch", "jsonpath={.status.phase}=Failed");
     assert_objects_work(machine);
+    assert_eq!(keep_deleted(machine), "");
     let log = up.output();
     assert!(
         !log.contains("cannot be read")
@@ -93,6 +100,19 @@ fn state_of_format_3_is_opened() {
 #[test]
 fn state_of_format_4_is_opened() {
     alone(|machine| opens_the_state_of(machine, "53f747aa"));
+}
+
+#[test]
+fn restart_does_not_add_the_keep_deleted_annotation() {
+    alone(|machine| {
+        let mut first = machine.server();
+        assert_eq!(keep_deleted(machine), "true");
+        machine.kubectl("annotate namespace kube-system local-path.knarr.io/keep-deleted-");
+        first.end(Signal::TERM);
+
+        let _second = machine.server();
+        assert_eq!(keep_deleted(machine), "");
+    });
 }
 
 #[test]
