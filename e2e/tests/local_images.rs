@@ -84,6 +84,10 @@ fn pushed_image_runs_on_both_nodes(machine: &Machine) {
     for node in ["node-1", "node-1-2"] {
         run(machine, node, "localhost:5001/team/app:1", &format!("nodeName: {node}"));
     }
+
+    // The pull record of the same image ID must not restrict the imported name.
+    run(machine, "imported", "busybox:1", "nodeName: node-1");
+
     let inspect = |name| {
         sh(machine, &format!("skopeo inspect --tls-verify=false docker://localhost:5001/{name}"))
     };
