@@ -277,6 +277,31 @@ fn kubectl_validates_and_creates_a_list_of_objects() {
 }
 
 #[test]
+fn openapi_documents_are_revalidated_by_etag() {
+    alone(|machine| {
+        let _server = machine.server();
+        let get = |path: &str, etag: &str| {
+            let mut curl = Command::new("curl");
+            curl.current_dir(machine.path("data/pki"));
+            curl.args("-sSk --noproxy * --cert admin.crt --key admin.key -o /dev/null".split(' '));
+            curl.args(["-w", "%{http_code} %header{etag}"]);
+            curl.arg("-H").arg(format!("If-None-Match: {etag}"));
+            Outcome::of(curl.arg(format!("https://127.0.0.1:6443/openapi/{path}"))).success()
+        };
+
+        let mut etag = r#""stale""#.to_owned();
+        for path in ["v2", "v3", "v3/apis/batch/v1"] {
+            // The previous document's ETag does not match.
+            let response = get(path, &etag);
+            assert!(response.starts_with("200 \""), "{path}: {response}");
+
+            etag = response.replace("200 ", "");
+            assert_eq!(get(path, &etag), format!("304 {etag}"), "{path}");
+        }
+    });
+}
+
+#[test]
 fn sigkill_during_network_setup_leaves_no_pod_without_a_network_and_no_address_in_use() {
     alone(|machine| {
         let mut up = machine.up();
