@@ -1,8 +1,26 @@
 //! `kubectl top` and the HorizontalPodAutoscaler work without installing metrics-server.
 
 use std::path::Path;
+use std::process::Command;
 
-use knarr_e2e::alone;
+use knarr_e2e::{Machine, Outcome, PATIENCE, alone, eventually};
+
+/// Waits until the component on `port` exports a positive value for `name`, and returns it.
+pub(crate) fn positive_sample(machine: &Machine, port: u16, name: &str) -> String {
+    let mut curl = Command::new("curl");
+    curl.current_dir(machine.path("data/pki"));
+    curl.args("-fsSk --noproxy * --cert admin.crt --key admin.key".split(' '));
+    curl.arg(format!("https://127.0.0.1:{port}/metrics"));
+
+    let mut sample = None;
+    eventually(PATIENCE, &format!("{name} is positive"), || {
+        let metrics = Outcome::of(&mut curl).success();
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        sample = value.filter(|value| value.parse::<f64>().unwrap() > 0.0).map(str::to_owned);
+        sample.is_some()
+    });
+    sample.unwrap()
+}
 
 /// A CPU-bound workload, limited to a fifth of a CPU.
 const BUSY: &str = "\

@@ -2,6 +2,8 @@
 
 use knarr_e2e::alone;
 
+use crate::metrics::positive_sample;
+
 /// An extended resource with a capacity of one.
 const SLOT: &str = r#"{"status":{"capacity":{"example.com/slot":"1"},
     "allocatable":{"example.com/slot":"1"}}}"#;
@@ -44,6 +46,12 @@ fn higher_priority_pod_preempts_a_lower_priority_pod() {
         assert_eq!(machine.value("pod/victim", condition), "PreemptionByScheduler");
         let events = machine.kubectl("get events --field-selector reason=Preempted");
         assert!(events.contains("pod/victim"), "{events}");
+
+        let sample = |name| positive_sample(machine, 10259, name);
+        sample("scheduler_preemption_attempts_total");
+        // Each preemption selected one victim.
+        let preemptions = sample("scheduler_preemption_victims_count");
+        assert_eq!(sample("scheduler_preemption_victims_sum"), preemptions);
 
         // A Pod with `nodeName` bypasses the scheduler, so the kubelet rejects it.
         machine.apply(&pod("pushy", "nodeName: node-1"));

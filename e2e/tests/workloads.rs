@@ -3,6 +3,8 @@
 
 use knarr_e2e::{PATIENCE, alone, eventually};
 
+use crate::metrics::positive_sample;
+
 const SETS: &str = "\
 apiVersion: v1
 kind: Service
@@ -134,6 +136,14 @@ fn jobs_complete_or_fail_and_quotas_are_enforced() {
         machine.wait("job/fails", "condition=Failed");
         machine.kubectl("create job by-hand --from=cronjob/nightly");
         machine.wait("job/by-hand", "condition=Complete");
+
+        // A missed run starts at once, and is late by less than the schedule's period.
+        let missed = r#"{"status":{"lastScheduleTime":"2025-01-01T03:00:00Z"}}"#;
+        machine.kubectl(&format!("patch cronjob nightly --subresource=status -p {missed}"));
+        let metric = "cronjob_controller_job_creation_skew_duration_seconds_sum";
+        let skew: f64 = positive_sample(machine, 10257, metric).parse().unwrap();
+        assert!(skew < 25.0 * 3600.0, "{skew}");
+
         machine.kubectl("delete job sum");
         let left = "pods -l batch.kubernetes.io/job-name=sum";
         eventually(PATIENCE, "the Job's Pods are deleted", || {
