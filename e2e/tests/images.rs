@@ -190,10 +190,21 @@ fn node_docker_config_provides_credentials_for_all_pods() {
         machine.knarr(&format!("images rm {image} @root")).success();
         fs::remove_dir_all(machine.path("home/.docker")).unwrap();
 
-        let _up = machine.up();
+        let mut up = machine.up();
         write("root/var/lib/kubelet");
         machine.apply(&web(image, ""));
         machine.wait("deployment/web", "condition=Available");
+        up.end(Signal::TERM);
+
+        // A mounted file, as in kind, takes precedence over the node's own.
+        write("mounted");
+        fs::write(machine.path("root/var/lib/kubelet/config.json"), r#"{"auths": {}}"#).unwrap();
+        let mount = "--mount @mounted/config.json:/var/lib/kubelet/config.json";
+        let up = machine.start(&format!("{UP} {mount}"));
+        up.line("Ready", |line| line.starts_with("Ready"));
+        let flags = format!("--image {image} --image-pull-policy Always");
+        machine.kubectl(&format!("run mounted {flags} -- sleep 1000"));
+        machine.wait("pod/mounted", "condition=Ready");
     });
 }
 
