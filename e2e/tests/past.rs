@@ -253,6 +253,48 @@ fn upload_is_aborted_on_sigterm() {
     });
 }
 
+/// An HTTP proxy whose tunnels all end at an empty S3 server.
+const PROXIED_STORAGE: &str = r#"
+import http.server, ssl, sys
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain(sys.argv[1] + "/cert.pem", sys.argv[1] + "/key.pem")
+class Storage(http.server.BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        body = b"<Error><Code>NoSuchKey</Code></Error>"
+        self.send_response(404)
+        self.send_header("content-length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+class Proxy(http.server.BaseHTTPRequestHandler):
+    def do_CONNECT(self) -> None:
+        print(self.command, self.path, flush=True)
+        self.send_response(200)
+        self.end_headers()
+        with context.wrap_socket(self.connection, server_side=True) as tunnel:
+            Storage(tunnel, self.client_address, self.server)
+server = http.server.ThreadingHTTPServer(("127.0.0.1", 3128), Proxy)
+print("serving", flush=True)
+server.serve_forever()
+"#;
+
+#[test]
+fn s3_client_uses_https_proxy_and_aws_ca_bundle() {
+    alone(|machine| {
+        let (proxy, _) = machine.serve("storage", PROXIED_STORAGE, "DNS:s3.example");
+        let mut check = machine.command("restore --check s3://a/b");
+        check.env("AWS_ACCESS_KEY_ID", "a").env("AWS_SECRET_ACCESS_KEY", "b");
+        check.env("AWS_ENDPOINT_URL", "https://s3.example");
+        check.env("HTTPS_PROXY", "http://127.0.0.1:3128").env("NO_PROXY", "localhost");
+
+        let untrusted = Outcome::of(check.env_remove("AWS_CA_BUNDLE")).failure();
+        assert!(untrusted.contains("certificate"), "{untrusted}");
+
+        let trusted = Outcome::of(check.env("AWS_CA_BUNDLE", machine.path("cert.pem"))).failure();
+        assert!(trusted.contains("NoSuchKey"), "{trusted}");
+        proxy.until_output("CONNECT s3.example:443", 2);
+    });
+}
+
 /// Waits for three scheduled backups, and returns the server's metrics.
 fn three_scheduled(machine: &Machine, server: &Running) -> String {
     server.until_output("made a scheduled backup", 3);
