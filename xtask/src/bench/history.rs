@@ -85,7 +85,9 @@ pub(super) fn authors(site: &Site) -> Outcome<Vec<Row>> {
 
 fn cpu_of_writes(site: &Site, group_version: &str, port: u16) -> Outcome<f64> {
     let data = site.dir.join(format!("authors-{group_version}"));
-    let flags = ["--site", "a", "--group-version", group_version];
+    let listen = format!("--listen-peer-urls=https://127.0.0.1:{}", port + 1);
+    let advertise = format!("--initial-advertise-peer-urls=https://127.0.0.1:{}", port + 1);
+    let flags = ["--site", "a", "--group-version", group_version, &listen, &advertise];
     let server = Process::api_server_with(site, &data, port, &flags)?;
 
     let before = server.cpu()?;
