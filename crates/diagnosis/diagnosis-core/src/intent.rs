@@ -6,7 +6,7 @@
 use alloc::format;
 use alloc::vec::Vec;
 
-use crate::workloads::replicas_of;
+use crate::workloads::{UNCHECKED_PODS, replicas_of};
 use crate::{
     CODES, Code, Finding, Object, PODS, Role, SERVICES, Snapshot, demand, disruption, jobs, pod,
     readiness, traffic,
@@ -83,6 +83,7 @@ fn is_harmless(object: &Object<'_>, finding: &Finding, cluster: &Snapshot) -> bo
         && finding.has(&UNREADY_POD)
         && object.count("/status/replicas") <= object.count("/status/updatedReplicas");
     let causes = finding.causes.iter().filter(|it| !ignores_deadline || it.code != Code::Condition);
+    let causes = causes.filter(|it| it.code != Code::Detail || !it.text.ends_with(UNCHECKED_PODS));
 
     // A symptom without a known cause is still harm.
     let mut established = causes.filter(|it| !it.is_suspicion).peekable();

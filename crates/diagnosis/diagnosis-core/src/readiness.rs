@@ -6,13 +6,17 @@ use knarr_json_core::Value;
 use crate::container::{self, Container};
 use crate::listeners::Listeners;
 use crate::workloads::{STATEFUL_SETS, replicas_of};
-use crate::{Code, Finding, Object, PODS, Role, Snapshot, logs, pod, text};
+use crate::{Code, Finding, Object, PODS, Role, Snapshot, logs, pod, probes, text};
 
 /// The time that a start may take, besides the delays that the Pod's probes declare.
 const START_SECONDS: i64 = 60;
 /// How long a container may outlast a completed one: if it listens on a port, and otherwise.
 const SERVER_EXIT_SECONDS: i64 = 30;
 const WORKER_EXIT_SECONDS: i64 = 3600;
+/// The most replicas that may be a leader and its standbys.
+const MAX_STANDBY_SET: usize = 5;
+/// Probe results of a program that hangs or fails. A standby declines promptly, as with 503.
+const FAULTS: [&str; 4] = ["statuscode: 500", "timeout", "timed out", "deadline exceeded"];
 
 const START_STEPS: [Code; 5] = [
     Code::ContainersNotStarted,
@@ -46,8 +50,9 @@ pub(crate) fn is_expected(pod: &Object<'_>, finding: &Finding, cluster: &Snapsho
 }
 
 /// Orders Pods that share a diagnosis, so that one which may be healthy does not stand for all.
-pub(crate) fn rank(pod: &Object<'_>, cluster: &Snapshot) -> (bool, bool) {
-    (is_starting(pod, cluster), was_never_ready(pod))
+pub(crate) fn rank(pod: &Object<'_>, cluster: &Snapshot) -> (bool, bool, bool) {
+    let is_gated = pod.list("/spec/schedulingGates").next().is_some();
+    (is_gated, is_starting(pod, cluster), was_never_ready(pod))
 }
 
 /// Whether a finding has no other established causes, and quotes no error or warning.
@@ -62,7 +67,7 @@ fn shows_only(finding: &Finding, codes: &[Code]) -> bool {
     })
 }
 
-fn is_starting(pod: &Object<'_>, cluster: &Snapshot) -> bool {
+pub(crate) fn is_starting(pod: &Object<'_>, cluster: &Snapshot) -> bool {
     let Some(age) = cluster.age_seconds(pod.text("/metadata/creationTimestamp")) else {
         return false;
     };
@@ -115,6 +120,12 @@ pub(crate) fn is_standby(pod: &Object<'_>, cluster: &Snapshot) -> bool {
     }
 
     let owner = pod.controller();
+    let active = cluster.objects(PODS, pod.namespace()).filter(pod::is_active);
+    let replicas = active.filter(|it| it.controller() == owner).count();
+    if replicas > MAX_STANDBY_SET || container::all(pod).any(|it| has_probe_fault(&it, cluster)) {
+        return false;
+    }
+
     owner["kind"] != "StatefulSet"
         || cluster
             .find(STATEFUL_SETS, pod.namespace(), text(owner, "/name"))
@@ -132,4 +143,9 @@ fn is_finishing(pod: &Object<'_>, cluster: &Snapshot) -> bool {
         !has_native_sidecar && Listeners::of(pod, cluster).is_some_and(|it| !it.is_empty());
     let limit = if is_server { SERVER_EXIT_SECONDS } else { WORKER_EXIT_SECONDS };
     waited < limit
+}
+
+fn has_probe_fault(container: &Container<'_>, cluster: &Snapshot) -> bool {
+    container.status["ready"] != true
+        && logs::mentions(&probes::result(container, "readiness", cluster), &FAULTS)
 }

@@ -9,13 +9,12 @@ use knarr_json_core::{Value, json};
 
 use crate::finding::abbreviated_list;
 use crate::ingress_backends::routes;
-use crate::intent::UNREADY_POD;
 use crate::object::singular;
 use crate::references::field_or;
 use crate::workloads::REPLICA_SETS;
 use crate::{
     Change, Code, Finding, Object, PODS, Reference, Revision, SERVICES, Snapshot, Target,
-    dependencies, items, logs, pod, text, traffic,
+    dependencies, items, logs, pod, readiness, text, traffic,
 };
 
 const MAX_SUSPECTS: usize = 10;
@@ -138,8 +137,19 @@ pub fn works(target: &Target, cluster: &Snapshot) -> bool {
     // Logs only explain a failure that the status shows.
     let problem = cluster.at_log_moment(None, || crate::problem(target, cluster));
     // A Pod that is still starting is no problem, but may never work.
-    let is_working = |it: Finding| it.is_suspicion && !it.has(&UNREADY_POD);
+    let is_working = |it: Finding| it.is_suspicion && !has_starting_pod(&it, cluster);
     is_proven && problem.is_ok_and(|it| it.is_none_or(is_working))
+}
+
+fn has_starting_pod(finding: &Finding, cluster: &Snapshot) -> bool {
+    let findings = finding.flattened().into_iter();
+    let unready =
+        findings.filter(|it| matches!(it.code, Code::PodNotReady | Code::PodNotScheduled));
+
+    unready.filter_map(|it| it.objects.first()).any(|subject| {
+        let pod = cluster.find(PODS, &subject.namespace, &subject.name);
+        pod.is_none_or(|it| readiness::is_starting(&it, cluster))
+    })
 }
 
 /// An object without the fields that controllers write; null for null.

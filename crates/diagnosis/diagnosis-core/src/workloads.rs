@@ -307,11 +307,14 @@ pub(crate) fn grouped(pods: &[Object<'_>], cluster: &Snapshot) -> Vec<Finding> {
     let skipped = unchecked.len();
     if skipped > 0 {
         let is_suspicion = findings.iter().all(|it| it.is_suspicion);
-        let note = Finding::detail(format!("{skipped} more Pods were not checked"));
+        let note = Finding::detail(format!("{skipped} {UNCHECKED_PODS}"));
         findings.push(note.suspicion_if(is_suspicion));
     }
     findings
 }
+
+/// The end of the note on the Pods beyond the limit.
+pub(crate) const UNCHECKED_PODS: &str = "more Pods were not checked";
 
 /// Keeps the first of the findings with the same causes, and counts the others in its text.
 fn merge_similar(findings: impl Iterator<Item = Finding>) -> Vec<Finding> {

@@ -1,19 +1,25 @@
 //! Pairs of clusters that differ only in the evidence of harm.
 
+use knarr_diagnosis_core::{Target, works};
+
 use crate::golden::Server;
 
 const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: default}}";
 const NODE: &str = "{apiVersion: v1, kind: Node, metadata: {name: one}, \
     status: {allocatable: {cpu: '2', memory: 4Gi, pods: '9'}}}";
 
+fn server_of(objects: &str) -> Server {
+    let objects = objects.replace('\n', "").replace(';', "\n---\n");
+    let objects = objects.replace("metadata: {", "metadata: {namespace: default, uid: u, ");
+    Server::new(&format!("{NAMESPACE}\n---\n{NODE}\n---\n{objects}"))
+}
+
 /// Checks that an object is healthy with `harmless` in place of `$`, but not with `harmful`.
 /// Objects are separated by `;`.
 #[track_caller]
 fn check(target: &str, objects: &str, [harmless, harmful]: [&str; 2]) {
     for (value, is_healthy) in [(harmless, true), (harmful, false)] {
-        let objects = objects.replace('$', value).replace('\n', "").replace(';', "\n---\n");
-        let objects = objects.replace("metadata: {", "metadata: {namespace: default, uid: u, ");
-        let server = Server::new(&format!("{NAMESPACE}\n---\n{NODE}\n---\n{objects}"));
+        let server = server_of(&objects.replace('$', value));
 
         let answer = server.reply(&format!("why {target}"));
         assert_eq!(answer.contains("has no known problems"), is_healthy, "{value}: {answer}");
@@ -159,4 +165,49 @@ fn service_of_a_daemon_set_without_nodes_is_a_problem_if_it_is_published() {
             spec: {nodeSelector: {gpu: large}, containers: [{name: c}]}}}};
         {apiVersion: v1, kind: Service, metadata: {name: a}, spec: {type: $, selector: {app: a}}}";
     check("service/a", objects, ["ClusterIP", "NodePort"]);
+}
+
+/// A Service with one Ready replica and `count` unready ones.
+fn replicas(count: usize, container: &str) -> String {
+    let owner = "labels: {app: a}, ownerReferences: [{kind: ReplicaSet, controller: true}]";
+    let others = "{apiVersion: v1, kind: Pod, metadata: {name: leader, OWNER},
+            spec: {nodeName: one}, status: {conditions: [{type: Ready, status: 'True'}]}};
+        {apiVersion: v1, kind: Service, metadata: {name: a}, spec: {selector: {app: a}}}";
+
+    let pod = unready_pod(owner, container);
+    let pods = (0..count).map(|index| pod.replace("name: a,", &format!("name: a{index},")));
+    pods.chain([others.replace("OWNER", owner)]).collect::<Vec<_>>().join(";")
+}
+
+#[test]
+fn unchecked_pods_are_no_evidence_of_harm() {
+    check("service/a", &replicas(25, "readinessProbe: {initialDelaySeconds: $}"), ["600", "5"]);
+}
+
+#[test]
+fn large_set_has_no_standbys() {
+    check("service/a", "$", [&replicas(4, "image: a"), &replicas(5, "image: a")]);
+}
+
+#[test]
+fn replica_that_hangs_or_fails_is_no_standby() {
+    let event = ";{apiVersion: v1, kind: Event, metadata: {name: e}, reason: Unhealthy,
+        involvedObject: {uid: u, fieldPath: 'spec.containers{c}'},
+        lastTimestamp: '2026-12-31T23:59:00Z', message: 'Readiness probe failed: $'}";
+    let objects = replicas(1, "readinessProbe: {}") + event;
+
+    check("pod/a0", &objects, ["statuscode: 503", "statuscode: 500"]);
+    check("pod/a0", &objects, ["statuscode: 503", "context deadline exceeded"]);
+}
+
+#[test]
+fn revision_works_with_a_standby_but_not_with_a_starting_pod() {
+    for (container, expected) in
+        [("image: a", true), ("readinessProbe: {initialDelaySeconds: 600}", false)]
+    {
+        let server = server_of(&replicas(1, container));
+        let is_working =
+            server.ask(|it| works(&Target::find("service", "default", "a", it).unwrap(), it));
+        assert_eq!(is_working, expected, "{container}");
+    }
 }
