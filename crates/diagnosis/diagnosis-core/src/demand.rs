@@ -3,14 +3,20 @@
 use alloc::format;
 use alloc::vec::Vec;
 
+use knarr_api_core::Resource;
 use knarr_ingress_annotations_core::INGRESSES;
 
 use crate::ingress_backends::{NGINX, forwarded_routes};
 use crate::object::pairs;
-use crate::{Object, PODS, SERVICES, Snapshot, facts, gateway_service, labels, pod, text, traffic};
+use crate::references::field_or;
+use crate::{
+    Answer, Object, PODS, SERVICES, Snapshot, facts, gateway_service, items, labels, pod, text,
+    traffic,
+};
 
 /// The number of Pods whose dropped connections are read.
 const MAX_PODS: usize = 10;
+const HTTP_ROUTES: Resource = Resource::new("gateway.networking.k8s.io/v1", "httproutes");
 
 /// Whether a Service is offered outside the cluster, or is one of the cluster's own.
 pub(crate) fn is_published(service: &Object<'_>, cluster: &Snapshot) -> bool {
@@ -20,9 +26,32 @@ pub(crate) fn is_published(service: &Object<'_>, cluster: &Snapshot) -> bool {
         return true;
     }
 
-    let ingresses = cluster.objects(INGRESSES, service.namespace());
-    let mut paths = ingresses.filter(|it| !is_canary(it)).flat_map(|it| forwarded_routes(&it));
-    paths.any(|(_, path)| text(path, "/backend/service/name") == service.name())
+    let mut ingresses = cluster.objects(INGRESSES, service.namespace());
+    ingresses.any(|it| !is_canary(&it) && leads_to(&it, service)) || has_route(service, cluster)
+}
+
+/// Whether a Service is the backend of one of an Ingress's paths, or its default backend.
+pub(crate) fn leads_to(ingress: &Object<'_>, service: &Object<'_>) -> bool {
+    let mut paths = forwarded_routes(ingress);
+    ingress.text("/spec/defaultBackend/service/name") == service.name()
+        || paths.any(|(_, path)| text(path, "/backend/service/name") == service.name())
+}
+
+/// Whether an HTTPRoute in its namespace is known to send requests to a Service.
+fn has_route(service: &Object<'_>, cluster: &Snapshot) -> bool {
+    // The Gateway API is optional, and many roles omit it, so a failed request is not reported.
+    let namespace = service.namespace();
+    let Some(Answer::Found(list)) = cluster.peek(&HTTP_ROUTES.path(namespace)) else {
+        return false;
+    };
+
+    let rules = items(list, "/items").flat_map(|it| items(it, "/spec/rules"));
+    rules.flat_map(|it| items(it, "/backendRefs")).any(|backend| {
+        text(backend, "/name") == service.name()
+            && field_or(backend, "/kind", "Service") == "Service"
+            && field_or(backend, "/namespace", namespace) == namespace
+            && backend["weight"].as_i64() != Some(0)
+    })
 }
 
 /// Whether an Ingress is a canary. Its primary gets its requests while it has no endpoints.

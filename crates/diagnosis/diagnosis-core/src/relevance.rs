@@ -27,6 +27,9 @@ const SPECIFIC: [&str; 14] = [
     "updateStrategy",
 ];
 
+/// A shorter value, such as `1` or `true`, occurs in messages by chance.
+const MIN_VALUE_LENGTH: usize = 6;
+
 /// Parts of the names of variables that hold credentials, or select the server that checks them.
 const LOGIN_WORDS: [&str; 14] = [
     "addr", "auth", "conn", "cred", "dsn", "host", "key", "pass", "pwd", "secret", "token", "uri",
@@ -134,6 +137,11 @@ fn changed_variables<'a>(
         inner.push(name);
         fields.extend(changed_fields(old, new, &inner));
     }
+
+    // The order decides which `$(NAME)` references expand, and which duplicate wins.
+    if fields.is_empty() {
+        fields.push(ChangedField { path: path.to_vec(), new });
+    }
     fields
 }
 
@@ -146,17 +154,27 @@ fn is_unrelated_variable(cause: &Finding, field: &ChangedField<'_>) -> bool {
     let Some(name) = keys.nth(1).filter(|_| !field.new.is_null()) else { return false };
 
     let value = field.new.as_str().filter(|it| !it.is_empty()).unwrap_or(name);
-    if cause.flattened().iter().any(|it| it.text.contains(name) || it.text.contains(value)) {
+    if cause.flattened().iter().any(|it| it.text.contains(name) || quotes_value(&it.text, value)) {
         return false;
     }
 
     match cause.code {
         AuthenticationFailed => !LOGIN_WORDS.iter().any(|it| name.to_lowercase().contains(it)),
-        CarriageReturn | Forbidden | HostNotFound | KeyNotFound | MountHidesFile
-        | MountIsDirectory | NoSpaceLeft | NotExecutable | ServiceLinkCollision
-        | VariableNotSet | VolumeLocked | WebhookBlocksItself | WrongArchitecture => true,
+        CarriageReturn | HostNotFound | KeyNotFound | MountHidesFile | MountIsDirectory
+        | NoSpaceLeft | NotExecutable | ServiceLinkCollision | VolumeLocked
+        | WebhookBlocksItself | WrongArchitecture => true,
         _ => false,
     }
+}
+
+/// Whether a message contains a value. A short one must be a whole word, and not a number.
+fn quotes_value(message: &str, value: &str) -> bool {
+    if value.len() >= MIN_VALUE_LENGTH {
+        return message.contains(value);
+    }
+
+    let mut words = message.split(|c: char| !c.is_alphanumeric() && !"-_/".contains(c));
+    value.contains(char::is_alphabetic) && words.any(|word| word == value)
 }
 
 /// The deepest established finding of each branch.

@@ -6,13 +6,13 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{LabelSelector, ObjectKey};
+use knarr_ingress_annotations_core::INGRESSES;
 use knarr_json_core::Value;
 use knarr_pod_api_core::placement::Toleration;
 use serde::Deserialize as _;
 
 use crate::admission::DEFINITIONS;
 use crate::finding::abbreviated_list;
-use crate::ingress_backends::forwarded_routes;
 use crate::scheduling::CONDITION_TAINTS;
 use crate::timeline::undo_command;
 use crate::{
@@ -35,14 +35,14 @@ pub(crate) fn check(resource: &str, object: &Object<'_>, cluster: &Snapshot) -> 
 /// The recent deletion of the last Ingress of a Service.
 fn deleted_ingress(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let ingresses = Target::find("ingresses", service.namespace(), "", cluster)?;
-    let was_route = |tree: &Value| {
-        let mut paths = forwarded_routes(&Object::new("ingress", tree));
-        paths.any(|(_, path)| text(path, "/backend/service/name") == service.name())
-    };
+    let was_route = |tree: &Value| demand::leads_to(&Object::new("ingress", tree), service);
 
     let deleted = edits::recently_deleted(&ingresses, cluster)?;
     let (entry, _) = deleted.into_iter().find(|(_, tree)| was_route(tree))?;
-    if demand::is_published(service, cluster) {
+    let remaining = cluster.listed(INGRESSES, service.namespace())?;
+    if remaining.iter().any(|it| demand::leads_to(it, service))
+        || demand::is_published(service, cluster)
+    {
         return None;
     }
 

@@ -211,3 +211,19 @@ fn revision_works_with_a_standby_but_not_with_a_starting_pod() {
         assert_eq!(is_working, expected, "{container}");
     }
 }
+
+#[test]
+fn default_backend_or_route_publishes_a_service() {
+    let service = "{apiVersion: v1, kind: Service, metadata: {name: a}, spec: {type: ClusterIP}}";
+    let ingress = "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: a},
+        spec: {defaultBackend: {service: {name: $}}}}";
+    let route = "{apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {name: a},
+        spec: {rules: [{backendRefs: [{name: $}]}]}}";
+
+    check("service/a", &format!("{service};{ingress}"), ["b", "a"]);
+    check("service/a", &format!("{service};{route}"), ["b", "a"]);
+
+    let refused = route.replace("spec:", "unreadable: forbidden, spec:");
+    let answer = server_of(&format!("{service};{refused}")).reply("why service/a");
+    assert!(!answer.contains("forbidden"), "{answer}");
+}

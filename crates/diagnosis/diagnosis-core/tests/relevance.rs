@@ -78,6 +78,8 @@ fn unrelated_variable_is_not_blamed_for_a_specific_cause() {
     let cases = [
         (Code::AuthenticationFailed, "LOG_LEVEL", false),
         (Code::AuthenticationFailed, "PGUSER", true),
+        (Code::Forbidden, "SCOPE", true),
+        (Code::VariableNotSet, "MODE", true),
         (Code::NoSpaceLeft, "LOG_LEVEL", false),
         (Code::ContainerExited, "LOG_LEVEL", true),
     ];
@@ -87,5 +89,23 @@ fn unrelated_variable_is_not_blamed_for_a_specific_cause() {
         let insertion = edit(pod(json!([password])), pod(json!([added, password])));
         let finding = Finding { code, ..Finding::default() };
         assert_eq!(insertion.touches(&finding), expected, "{code:?} {name}");
+    }
+}
+
+#[test]
+fn order_of_variables_is_a_change() {
+    let pod = |names: [&str; 2]| json!({"spec": {"env": [{"name": names[0]}, {"name": names[1]}]}});
+    let finding = Finding { code: Code::ContainerExited, ..Finding::default() };
+    assert!(edit(pod(["A", "B"]), pod(["B", "A"])).touches(&finding));
+}
+
+#[test]
+fn short_value_must_be_a_word_of_the_cause() {
+    let pod = |value: &str| json!({"spec": {"env": [{"name": "PEER", "value": value}]}});
+    let text = "1 lookup of db found nothing".into();
+    let finding = Finding { code: Code::HostNotFound, text, ..Finding::default() };
+
+    for (value, expected) in [("1", false), ("no", false), ("db", true)] {
+        assert_eq!(edit(pod("old"), pod(value)).touches(&finding), expected, "{value}");
     }
 }
