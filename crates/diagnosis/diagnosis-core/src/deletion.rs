@@ -28,6 +28,8 @@ const FINALIZERS: &[(&str, &str)] = &[
 ];
 const CRD_CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 const OPERATOR_WORDS: [&str; 3] = ["controller", "manager", "operator"];
+/// Words of finalizers and kinds that identify no operator.
+const GENERIC_WORDS: [&str; 6] = ["cluster", "com", "io", "k8s", "kube", "kubernetes"];
 /// The number of remaining kinds that are followed, and of the objects of each.
 const MAX_KINDS: usize = 20;
 const MAX_OBJECTS: usize = 3;
@@ -98,7 +100,8 @@ fn failing_operator(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) ->
         let (roles, subjects): (Vec<_>, Vec<_>) =
             deployment.name().split('-').partition(|word| OPERATOR_WORDS.contains(word));
         let mut words = finalizer.split(['.', '/', '-']).chain([object.kind]);
-        !roles.is_empty() && words.any(|word| subjects.contains(&word))
+        !roles.is_empty()
+            && words.any(|word| subjects.contains(&word) && !GENERIC_WORDS.contains(&word))
     };
 
     let deployments = owners::first_page(&DEPLOYMENTS.path(""), cluster);

@@ -124,7 +124,8 @@ pub(crate) fn repeated(
         }
     }
     let frequent = counts.into_iter().filter(|(_, count)| *count >= MIN_REPEATS);
-    let ((user, change), count) = frequent.max_by_key(|(_, count)| *count)?;
+    let contested = frequent.filter(|((user, change), _)| !is_self_reverted(user, change, &edits));
+    let ((user, change), count) = contested.max_by_key(|(_, count)| *count)?;
 
     let message = format!(
         "{user} has made the same edit {count} times in {REPEAT_MINUTES} minutes, so something \
@@ -137,6 +138,17 @@ pub(crate) fn repeated(
 
     let finding = Finding::new(Code::ConflictingEdits, message).suspicion().remedy(remedy);
     Some(finding.because([Finding::detail(change)]).because(autoscaler))
+}
+
+/// Whether the author of a change, `FIELD: OLD -> NEW`, also sets the field back to its old value.
+fn is_self_reverted(user: &str, change: &str, edits: &[Entry]) -> bool {
+    let before = change.split_once(" -> ").and_then(|(before, _)| before.split_once(": "));
+    let Some((field, old)) = before else { return false };
+    let start = format!("{field}: ");
+    let end = format!(" -> {old}");
+
+    let mut changes = edits.iter().filter(|it| author(it) == user).flat_map(|it| &it.changes);
+    changes.any(|it| it.starts_with(&start) && it.ends_with(&end))
 }
 
 /// The edits of the hour before a past moment. The past has no node facts to prove a problem.

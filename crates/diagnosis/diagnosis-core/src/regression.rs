@@ -246,6 +246,6 @@ impl Edit {
         let owners = abbreviated_list(owners);
 
         (self.user.ends_with(":generic-garbage-collector") && !owners.is_empty())
-            .then(|| Finding::detail(format!("it was garbage-collected with its owner, {owners}")))
+            .then(|| Finding::detail(format!("it was garbage-collected, and belonged to {owners}")))
     }
 }

@@ -227,3 +227,29 @@ fn default_backend_or_route_publishes_a_service() {
     let answer = server_of(&format!("{service};{refused}")).reply("why service/a");
     assert!(!answer.contains("forbidden"), "{answer}");
 }
+
+/// Checks that a phrase leaves an answer when the objects of a script are edited.
+#[track_caller]
+fn check_retracted(script: &str, question: &str, phrase: &str, [old, new]: [&str; 2]) {
+    let (objects, _) = script.split_once("\n===").unwrap();
+    assert!(Server::new(objects).reply(question).contains(phrase));
+
+    let answer = Server::new(&objects.replace(old, new)).reply(question);
+    assert!(!answer.contains(phrase), "{answer}");
+}
+
+#[test]
+fn distant_cause_needs_specific_evidence() {
+    let script = include_str!("scripts/distant_causes.txt");
+    let longer_log = format!("\" not found{}'", "\n\n      working".repeat(5));
+    check_retracted(script, "why pod/waiting", "  it asks for", ["\" not found'", &longer_log]);
+    check_retracted(script, "why pod/login", "newline", ["/db}", "/db, subPath: user}"]);
+    check_retracted(script, "why widget/a", "by its name", ["widget-operator", "com-operator"]);
+}
+
+#[test]
+fn scaling_back_and_forth_is_no_conflict() {
+    let script = include_str!("scripts/operations.txt");
+    let reverted = ["2 -> 1\"", "2 -> 1\", \"spec.replicas: 1 -> 2\""];
+    check_retracted(script, "why deployment/web", "same edit", reverted);
+}

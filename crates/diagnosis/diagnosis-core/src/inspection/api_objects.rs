@@ -8,6 +8,9 @@ use knarr_api_core::names::dns1123_subdomain;
 use super::Inspection;
 use crate::{Answer, Code, Finding, Target, edits};
 
+/// A program that logs this many lines after an error has survived it.
+const LAST_LINES: usize = 5;
+
 pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
     Vec::from_iter(missing_object(inspection))
 }
@@ -20,13 +23,16 @@ fn missing_object(inspection: &Inspection<'_>) -> Option<Finding> {
         return None;
     }
 
+    let lines = inspection.output.lines().rev().filter(|it| !it.is_empty());
+    let is_final = lines.take(LAST_LINES).any(|it| it == line);
+
     // The error names no namespace, so only a deletion shows that the Pod's own is meant.
     let deletion = edits::last_deletion(&target, inspection.cluster);
     let message = format!("it asks for {}/{}, which does not exist", target.kind, target.name);
     let finding = Finding::new(Code::ObjectNotFound, message).about(target.reference());
     Some(
         finding
-            .suspicion_if(deletion.is_none())
+            .suspicion_if(deletion.is_none() || !is_final)
             .because(deletion.map(|entry| Finding::detail(edits::dated_sentence(&entry)))),
     )
 }

@@ -45,16 +45,33 @@ fn credential_with_newline(inspection: &Inspection<'_>) -> Option<Finding> {
         value.ends_with('\n') && value.split_whitespace().count() == 1
     };
 
-    let sources = inspection.environment.mounts.iter().filter_map(|mount| mount.source);
-    sources.filter(|source| source.kind == "secret").find_map(|secret| {
+    inspection.environment.mounts.iter().find_map(|mount| {
+        let secret = mount.source.filter(|source| source.kind == "secret")?;
         let values = pairs(secret.at("/data")).filter(|(_, stored)| has_newline(stored));
-        let keys = abbreviated_list(values.map(|(key, _)| key));
+        let keys =
+            abbreviated_list(values.map(|(key, _)| key).filter(|key| is_mounted(mount, key)));
 
         let message = format!("is mounted, and has a newline at the end of {keys}");
         let remedy = "store the value without it: echo -n, printf or --from-literal";
         let finding = secret.finding(Code::StrayCharacters, &message).suspicion().remedy(remedy);
         (!keys.is_empty()).then_some(finding)
     })
+}
+
+/// Whether a key is selected by both the volume's `items` and the mount's `subPath`.
+fn is_mounted(mount: &Mount<'_>, key: &str) -> bool {
+    let sub_path = text(mount.spec, "/subPath").trim_start_matches("./").trim_end_matches('/');
+    let is_visible = |file: &str| {
+        matches!(sub_path, "" | ".")
+            || file == sub_path
+            || file.starts_with(&format!("{sub_path}/"))
+    };
+
+    let mut listed = items(&mount.volume[mount.kind()], "/items").peekable();
+    if listed.peek().is_none() {
+        return is_visible(key);
+    }
+    listed.any(|item| text(item, "/key") == key && is_visible(text(item, "/path")))
 }
 
 /// A data directory that is not in the persistent volume that the container mounts.

@@ -36,8 +36,13 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
 
 fn reports_error(line: &str) -> bool {
     let line = line.to_lowercase();
+    let all: Vec<&str> = words(&line).collect();
+    let level = all.windows(2).find(|pair| matches!(pair[0], "level" | "lvl" | "severity"));
+    let has_error_level = level.is_some_and(|pair| pair[1] == "error" || ERRORS.contains(&pair[1]));
+
     // After such a level, an error is one that the program has handled or only quotes.
-    let significant = words(&line).take_while(|word| !ROUTINE_LEVELS.contains(word));
+    let significant =
+        words(&line).take_while(|word| has_error_level || !ROUTINE_LEVELS.contains(word));
     let padded: Vec<&str> = [""].into_iter().chain(significant).chain([""]).collect();
     let has_error = padded.windows(3).any(|window| {
         let word = window[1];
