@@ -17,8 +17,7 @@ const INTENDED: &str = "why.knarr.io/intended";
 /// How long after its deletion timestamp an object counts as stuck.
 const DELETION_MINUTES: i64 = 1;
 /// The codes of a Pod that has not ended, and is not Ready.
-pub(crate) const UNREADY_POD: [Code; 3] =
-    [Code::PodNotReady, Code::PodNotScheduled, Code::SchedulingGated];
+const UNREADY_POD: [Code; 3] = [Code::PodNotReady, Code::PodNotScheduled, Code::SchedulingGated];
 /// Kinds that have no effect until something uses them. Harm shows in the object that does.
 const PASSIVE_KINDS: [&str; 9] = [
     "clusterrole",

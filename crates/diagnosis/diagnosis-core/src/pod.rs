@@ -62,6 +62,11 @@ fn problem(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         },
     };
 
+    for cause in &mut finding.causes {
+        let remedy = volumes::host_path_remedy(pod, cause, cluster);
+        cause.remedies.extend(remedy);
+    }
+
     let quantity_typos = quantities::of_pod(pod.at("/spec"));
     if !quantity_typos.is_empty() {
         // A mistyped quantity is the real cause, so the remedies for the symptom would mislead.

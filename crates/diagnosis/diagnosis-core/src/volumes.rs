@@ -18,7 +18,7 @@ use crate::object::strings;
 use crate::references::{dangling, missing};
 use crate::{
     Answer, CLAIMS, Code, Finding, NODES, Object, PODS, Reference, Snapshot, conditions, events,
-    items, labels, quantities,
+    items, labels, logs, quantities, text,
 };
 
 const CLASSES: Resource = Resource::new("storage.k8s.io/v1", "storageclasses");
@@ -394,4 +394,48 @@ pub(crate) fn attachment(attachment: &Object<'_>, _: &Snapshot) -> Option<Findin
             .finding(Code::NotReady, "is not attached as requested")
             .because([Finding::new(Code::AttachFailed, message)]),
     )
+}
+
+/// The remedy for a failure to set up a Pod, if the node may not create one of its host paths.
+pub(crate) fn host_path_remedy(
+    pod: &Object<'_>,
+    failure: &Finding,
+    cluster: &Snapshot,
+) -> Option<String> {
+    if !matches!(failure.code, Code::PodSetupFailed | Code::ContainerNotCreated) {
+        return None;
+    }
+
+    let mut messages = failure.flattened().into_iter().map(|it| it.text.as_str());
+    let message =
+        messages.find(|it| logs::mentions(it, &["permission denied"]) && !it.contains("exec:"))?;
+    let path = pod.list("/spec/volumes").find_map(|volume| {
+        let (name, path) = host_path(pod, volume, cluster)?;
+        let names_volume = [name, text(volume, "/name")]
+            .iter()
+            .any(|it| message.contains(&format!("volume {it:?}")));
+        let names_path = message.split([' ', '"', ':']).any(|word| word == path);
+        (names_volume || names_path).then_some(path)
+    })?;
+
+    Some(format!(
+        "if the node is rootless, it may not create {path}: create the cluster with \
+         --private-host-paths, or with --mount YOUR-DIRECTORY:{path}"
+    ))
+}
+
+/// The name and path of a hostPath volume, or of the hostPath PersistentVolume behind a claim.
+fn host_path<'a>(
+    pod: &Object<'_>,
+    volume: &'a Value,
+    cluster: &'a Snapshot,
+) -> Option<(&'a str, &'a str)> {
+    if let Some(path) = volume["hostPath"]["path"].as_str() {
+        return Some((text(volume, "/name"), path));
+    }
+
+    let claim_name = text(volume, "/persistentVolumeClaim/claimName");
+    let claim = cluster.find(CLAIMS, pod.namespace(), claim_name)?;
+    let bound = cluster.find(VOLUMES, "", claim.text("/spec/volumeName"))?;
+    Some((bound.name(), bound.at("/spec/hostPath/path").as_str()?))
 }

@@ -253,3 +253,41 @@ fn scaling_back_and_forth_is_no_conflict() {
     let reverted = ["2 -> 1\"", "2 -> 1\", \"spec.replicas: 1 -> 2\""];
     check_retracted(script, "why deployment/web", "same edit", reverted);
 }
+
+#[test]
+fn denied_host_path_has_a_remedy() {
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: a},
+        spec: {nodeName: one, containers: [{name: c}],
+            volumes: [{name: v, hostPath: {path: /mnt/data}}]},
+        status: {phase: Pending, containerStatuses: [{name: c, state: {waiting: {
+            reason: CreateContainerError, message: '$: Permission denied (os error 13)'}}}]}}";
+
+    for (subject, expected) in [("/mnt/data", true), ("volume \"v\"", true), ("/other", false)] {
+        let answer = server_of(&pod.replace('$', subject)).reply("why pod/a");
+        assert_eq!(answer.contains("--private-host-paths"), expected, "{answer}");
+    }
+}
+
+#[test]
+fn explicit_log_level_outweighs_other_words() {
+    for (level, expected) in [("error", true), ("info", false)] {
+        let lines = format!("trace=a level={level} msg=failed\\n").repeat(3);
+        let pod = unready_pod(&format!("annotations: {{log: \"{lines}\"}}"), "image: a");
+        let pod = pod.replace("'False'", "'True'").replace("state:", "ready: true, state:");
+
+        let answer = server_of(&pod).reply("why pod/a");
+        assert_eq!(answer.contains("errors like this one"), expected, "{answer}");
+    }
+}
+
+#[test]
+fn remaining_canary_still_leads_to_a_service() {
+    let script = include_str!("scripts/distant_causes.txt");
+    let node = "{apiVersion: v1, kind: Node,";
+    let canary = "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: canary, \
+        namespace: default, annotations: {nginx.ingress.kubernetes.io/canary: 'true'}}, \
+        spec: {defaultBackend: {service: {name: site}}}}";
+
+    let both = format!("{canary}\n---\n{node}");
+    check_retracted(script, "why service/site", "no Ingress leads", [node, &both]);
+}

@@ -109,3 +109,15 @@ fn short_value_must_be_a_word_of_the_cause() {
         assert_eq!(edit(pod("old"), pod(value)).touches(&finding), expected, "{value}");
     }
 }
+
+#[test]
+fn garbage_collection_does_not_imply_that_the_owner_was_deleted() {
+    let owners = json!([{"kind": "Widget", "name": "w"}]);
+    let old = json!({"kind": "Service", "metadata": {"name": "a", "ownerReferences": owners}});
+    let user = "system:serviceaccount:kube-system:generic-garbage-collector".into();
+    let target = Server::new("").ask(|it| Target::find("service", "default", "a", it).unwrap());
+
+    let mut finding = Finding::default();
+    Edit { user, ..edit(old, Value::Null) }.add_to(&mut finding, &target, true);
+    assert!(finding.to_string().contains("and belonged to widget/w"), "{finding}");
+}
