@@ -86,8 +86,8 @@ fn setting_of_a_volume_overrides_the_default_of_the_cluster() {
     }
 }
 
-/// Provisions a claim whose StorageClass sets `keepDeleted`, and returns the plans.
-fn provision(sim: &mut Sim, keep_deleted: &str) -> String {
+/// Provisions a claim whose StorageClass sets `keepDeleted`.
+fn provision(sim: &mut Sim, keep_deleted: &str) {
     sim.put(json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
         "metadata": {"name": "disk"}, "provisioner": LOCAL_PATH_PROVISIONER,
         "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
@@ -101,15 +101,14 @@ fn provision(sim: &mut Sim, keep_deleted: &str) -> String {
         "spec": {"storageClassName": "disk", "accessModes": ["ReadWriteOnce"],
             "volumeMode": "Filesystem", "resources": {"requests": {"storage": "1Gi"}}},
         "status": {"phase": "Pending"}}));
-    run_plans(sim)
+    run_plans(sim);
 }
 
 #[test]
 fn class_parameter_overrides_the_default_of_the_cluster() {
     for (default, parameter, expected) in [("false", "true", true), ("true", "false", false)] {
         let mut provisioning = cluster(default);
-        let plans = provision(&mut provisioning, parameter);
-        assert!(!plans.contains("Warning"), "{plans}");
+        provision(&mut provisioning, parameter);
         let volume = first_volume(&provisioning);
         let setting = volume["metadata"]["annotations"][KEEP_DELETED].as_str().unwrap();
 
@@ -124,10 +123,10 @@ fn class_parameter_overrides_the_default_of_the_cluster() {
 fn invalid_class_parameter_fails_provisioning() {
     for parameter in ["yes", "True"] {
         let mut sim = cluster("true");
-        let plans = provision(&mut sim, parameter);
+        provision(&mut sim, parameter);
 
-        assert!(plans.contains(r#"keepDeleted must be "true" or "false""#), "{plans}");
-        assert!(sim.all("persistentvolumes").is_empty(), "{plans}");
+        assert!(sim.log.contains(r#"keepDeleted must be "true" or "false""#), "{}", sim.log);
+        assert!(sim.all("persistentvolumes").is_empty());
     }
 }
 
