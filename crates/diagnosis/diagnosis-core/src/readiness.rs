@@ -10,7 +10,7 @@ use crate::{Code, Finding, Object, PODS, Role, Snapshot, logs, pod, probes, text
 
 /// The time that a start may take, besides the delays that the Pod's probes declare.
 const START_SECONDS: i64 = 60;
-/// How long a container may outlast a completed one: if it listens on a port, and otherwise.
+/// The grace periods after another container completes: with a listening port, and without.
 const SERVER_EXIT_SECONDS: i64 = 30;
 const WORKER_EXIT_SECONDS: i64 = 3600;
 /// The most replicas that may be a leader and its standbys.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use knarr_os::sync::lock;
 
-/// How long pulls skip a mirror after its failure.
+/// The back-off period of a failed mirror.
 const SKIP_PERIOD: Duration = Duration::from_secs(120);
 
 /// The expiry of each failure, by the mirror's endpoint.
