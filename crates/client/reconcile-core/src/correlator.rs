@@ -1,9 +1,10 @@
 //! Event deduplication, aggregation and spam filtering: upstream's `EventCorrelator` with its
-//! defaults.
+//! defaults. Unlike upstream's, it also drops expired entries from caches that are not full.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
@@ -22,6 +23,8 @@ const AGGREGATE_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 /// The rate limit per source and object: the burst, and the refill interval.
 const BURST: u32 = 25;
 const REFILL: SignedDuration = SignedDuration::from_mins(5);
+/// The default of `--event-ttl`. An Event that has not recurred for this long starts a new count.
+const EVENT_TTL: SignedDuration = SignedDuration::from_hours(1);
 
 /// The component that reports Events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,8 +68,8 @@ impl Recording {
 /// An LRU cache.
 #[derive(Debug)]
 struct Cache<V> {
-    entries: BTreeMap<String, (u64, V)>,
-    by_use: BTreeMap<u64, String>,
+    entries: BTreeMap<Arc<str>, (u64, V)>,
+    by_use: BTreeMap<u64, Arc<str>>,
     uses: u64,
 }
 
@@ -79,29 +82,41 @@ impl<V> Default for Cache<V> {
 impl<V> Cache<V> {
     /// The value of a key, inserted if absent.
     fn get(&mut self, key: &str, new: impl FnOnce() -> V) -> &mut V {
-        self.uses += 1;
-        match self.entries.get_mut(key) {
-            Some((used, _)) => drop(self.by_use.remove(&core::mem::replace(used, self.uses))),
-            None => {
-                if self.entries.len() >= MAX_ENTRIES
-                    && let Some((_, oldest)) = self.by_use.pop_first()
-                {
-                    self.entries.remove(&oldest);
-                }
-                self.entries.insert(key.to_string(), (self.uses, new()));
-            }
+        let known_key = self.entries.get(key).and_then(|(used, _)| self.by_use.remove(used));
+        if known_key.is_none() && self.entries.len() >= MAX_ENTRIES {
+            self.remove_oldest();
         }
 
-        self.by_use.insert(self.uses, key.to_string());
-        &mut self.entries.get_mut(key).expect("it was put there").1
+        let key = known_key.unwrap_or_else(|| key.into());
+        self.uses += 1;
+        self.by_use.insert(self.uses, key.clone());
+
+        let (used, value) = self.entries.entry(key).or_insert_with(|| (0, new()));
+        *used = self.uses;
+        value
+    }
+
+    /// Removes the least recently used entries, up to the first that has not expired.
+    fn expire(&mut self, is_expired: impl Fn(&V) -> bool) {
+        while let Some((_, oldest)) = self.by_use.first_key_value()
+            && is_expired(&self.entries[oldest].1)
+        {
+            self.remove_oldest();
+        }
+    }
+
+    fn remove_oldest(&mut self) {
+        if let Some((_, oldest)) = self.by_use.pop_first() {
+            self.entries.remove(&oldest);
+        }
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug)]
 struct EventLog {
     count: u32,
     first: Timestamp,
-    object: ObjectKey,
+    last: Timestamp,
 }
 
 /// The aggregation state of similar events.
@@ -119,6 +134,10 @@ struct Allowance {
 }
 
 impl Allowance {
+    fn is_refilled(&self, now: Timestamp) -> bool {
+        now.duration_since(self.since) >= REFILL * (BURST - self.left).cast_signed()
+    }
+
     fn try_spend(&mut self, now: Timestamp) -> bool {
         while self.left < BURST && now.duration_since(self.since) >= REFILL {
             self.left += 1;
@@ -149,6 +168,8 @@ impl EventCorrelator {
         event: &Event,
         now: Timestamp,
     ) -> Option<Recording> {
+        self.expire(now);
+
         let regarding = &event.regarding;
         let text_of = |field: &str| regarding[field].as_str().unwrap_or_default();
         let object = ["kind", "namespace", "name", "uid", "apiVersion"].map(text_of).join(" ");
@@ -162,7 +183,7 @@ impl EventCorrelator {
             (event_key, event.message.clone())
         };
 
-        let log = self.count(&key, event, now);
+        let log = self.count(&key, now);
         // Events that are not written count, too.
         let allowance = || Allowance { left: BURST, since: now };
         if !self.allowances.get(&spam_key, allowance).try_spend(now) {
@@ -181,26 +202,28 @@ impl EventCorrelator {
         now: Timestamp,
     ) -> Recording {
         let key = format!("{source:?} {} {}", event.regarding, event.reason);
-        let log = self.count(&key, event, now);
+        let log = self.count(&key, now);
         record(source, event, event.message.clone(), log, now)
     }
 
+    fn expire(&mut self, now: Timestamp) {
+        self.logs.expire(|log| now.duration_since(log.last) > EVENT_TTL);
+        self.aggregates.expire(|aggregate| now.duration_since(aggregate.last) > AGGREGATE_WITHIN);
+        self.allowances.expire(|allowance| allowance.is_refilled(now));
+    }
+
     /// Counts an occurrence of the Event with this key.
-    fn count(&mut self, key: &str, event: &Event, now: Timestamp) -> EventLog {
-        let word = |field: &str| event.regarding[field].as_str().unwrap_or_default();
-        let log = self.logs.get(key, || EventLog {
-            count: 0,
-            first: now,
-            object: name_of(word("namespace"), word("name"), now),
-        });
+    fn count(&mut self, key: &str, now: Timestamp) -> EventLog {
+        let log = self.logs.get(key, || EventLog { count: 0, first: now, last: now });
         log.count += 1;
-        log.clone()
+        log.last = now;
+        *log
     }
 
     /// Whether to aggregate an event: it is at least the tenth of a series that differs only in its
     /// message.
     fn should_aggregate(&mut self, aggregate_key: &str, message: &str, now: Timestamp) -> bool {
-        let new = || Aggregate { messages: Vec::new(), last: now };
+        let new = || Aggregate { messages: Vec::with_capacity(1), last: now };
         let aggregate = self.aggregates.get(aggregate_key, new);
         if now.duration_since(aggregate.last) > AGGREGATE_WITHIN {
             aggregate.messages.clear();
@@ -238,7 +261,9 @@ fn record(
     now: Timestamp,
 ) -> Recording {
     let stamp = |time: Timestamp| time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-    let EventLog { count, first, object } = log;
+    let EventLog { count, first, .. } = log;
+    let text_of = |field: &str| event.regarding[field].as_str().unwrap_or_default();
+    let object = name_of(text_of("namespace"), text_of("name"), first);
     let patch = json!({"count": count, "lastTimestamp": stamp(now), "message": message});
 
     let mut reporter = json!({"component": source.component});
@@ -254,4 +279,35 @@ fn record(
         "firstTimestamp": stamp(first), "lastTimestamp": stamp(now),
     });
     Recording { object, event, patch: (count > 1).then_some(patch) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::EventKind;
+
+    #[test]
+    fn entries_are_dropped_once_they_have_no_effect() {
+        let mut correlator = EventCorrelator::default();
+        let mut sizes_after = |pod: &str, minute: i64| {
+            let regarding = json!({"kind": "Pod", "namespace": "a", "name": pod});
+            let event = Event {
+                kind: EventKind::Normal,
+                reason: "Started".into(),
+                message: "Started".into(),
+                regarding,
+            };
+            let now = Timestamp::UNIX_EPOCH + SignedDuration::from_mins(minute);
+            correlator.correlate(&EventSource::default(), &event, now);
+
+            let EventCorrelator { logs, aggregates, allowances } = &correlator;
+            [allowances.entries.len(), aggregates.entries.len(), logs.entries.len()]
+        };
+
+        sizes_after("a", 0);
+        assert_eq!(sizes_after("b", 4), [2, 2, 2]);
+        assert_eq!(sizes_after("b", 6), [1, 2, 2]);
+        assert_eq!(sizes_after("b", 11), [1, 1, 2]);
+        assert_eq!(sizes_after("b", 61), [1, 1, 1]);
+    }
 }
