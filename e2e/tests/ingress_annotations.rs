@@ -257,6 +257,12 @@ fn annotations_work_as_in_ingress_nginx() {
         let series = format!("knarr_gateway_requests_total{labels}");
         assert!(machine.kubectl("get --raw /metrics").contains(&series));
 
+        machine.kubectl("delete ingress h1");
+        eventually(PATIENCE, "only the deleted Ingress has lost its metrics", || {
+            let metrics = machine.kubectl("get --raw /metrics");
+            !metrics.contains(r#"name="h1""#) && metrics.contains(r#"{kind="Ingress","#)
+        });
+
         let service = machine.kubectl("get service gateway -n kube-system -o yaml");
         assert!(service.contains("default-certificate: \"true\""), "{service}");
 

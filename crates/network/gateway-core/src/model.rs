@@ -272,6 +272,13 @@ impl<C: Clone + PartialEq> Model<C> {
         kinds.chain(self.needs_authorities().then_some(Kind::ConfigMap))
     }
 
+    /// Whether the object of a [`crate::RouteName`] existed at the last [`Model::router`].
+    pub fn has_route(&self, kind: &str, namespace: &str, name: &str) -> bool {
+        let mut kinds = [Kind::Ingress, Kind::HttpRoute, Kind::GrpcRoute].into_iter();
+        let kind = kinds.find(|known| known.name() == kind);
+        kind.is_some_and(|kind| self.offers.contains_key(&(kind, Key::new(namespace, name))))
+    }
+
     /// Whether the initial lists have been received. Until then, an owned hostname may look free.
     pub fn is_synced(&self) -> bool {
         self.owners.is_synced() && self.kinds().all(|kind| self.cluster.is_synced(kind))

@@ -1,13 +1,41 @@
 //! Access logs and metrics for requests.
 
 use std::net::IpAddr;
-use std::time::Instant;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use http::header::HOST;
 use http::{HeaderValue, Method, Request, StatusCode, Uri};
-use knarr_gateway_core::RouteName;
-use knarr_metrics::{count, gateway, observe};
+use knarr_gateway_core::{Model, RouteName};
+use knarr_metrics::{count, gateway, observe, retain};
+use knarr_os::sync::lock;
 use tracing::info;
+
+use crate::KeyPair;
+
+/// The shortest time between two passes over all series while routes change.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
+
+static PRUNED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+
+/// Calls [`prune_metrics`], at a limited rate.
+pub(crate) fn prune_metrics_if_due(model: &Model<KeyPair>) {
+    let mut pruned_at = lock(&PRUNED_AT);
+    if pruned_at.is_none_or(|at| at.elapsed() >= PRUNE_INTERVAL) {
+        *pruned_at = Some(Instant::now());
+        prune_metrics(model);
+    }
+}
+
+/// Removes the metrics of deleted routes, which would fill the limit on series.
+pub(crate) fn prune_metrics(model: &Model<KeyPair>) {
+    let is_wanted = |labels: &[&str]| match labels {
+        [kind, namespace, name, ..] if !kind.is_empty() => model.has_route(kind, namespace, name),
+        _ => true,
+    };
+    retain(gateway::knarr_gateway_requests_total, is_wanted);
+    retain(gateway::knarr_gateway_request_duration_seconds, is_wanted);
+}
 
 pub(crate) struct Observation {
     began: Instant,

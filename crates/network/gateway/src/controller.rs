@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::warn;
 
+use crate::access_log::prune_metrics_if_due;
 use crate::host_claims::Recorder;
 use crate::listeners::Listeners;
 use crate::registration::Registration;
@@ -222,6 +223,7 @@ impl Controller {
             Proxy::Absent => Ok(()),
             Proxy::Threads(sockets, current) => {
                 current.store(Arc::new(router));
+                prune_metrics_if_due(model);
                 let served = sockets.serve(&listeners.bound).await;
                 served.inspect_err(|error| warn!(%error, "failed to serve a gateway port"))
             }

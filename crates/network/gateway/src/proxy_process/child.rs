@@ -11,6 +11,7 @@ use knarr_reconcile_core::Change;
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 use super::{Commit, Request, Start, lookups};
+use crate::access_log::{prune_metrics, prune_metrics_if_due};
 use crate::listeners::Bound;
 use crate::{Current, KeyPair, Sockets, backend_tls, has_certificate, read_key_pair, rejections};
 
@@ -72,6 +73,9 @@ impl Proxy {
             Request::Check { wants_metrics } => {
                 self.sockets.probe().await?;
 
+                if wants_metrics {
+                    prune_metrics(&self.model);
+                }
                 let metrics = if wants_metrics { knarr_metrics::gateway::ALL } else { &[] };
                 let page = knarr_metrics::recorded(metrics);
                 controller.send_with(&rejections::take(), page.as_bytes(), None).await?;
@@ -90,6 +94,7 @@ impl Proxy {
         self.model.acme_demand(&thumbprint);
         self.current.store(Arc::new(self.model.router()));
         self.model.discard_statuses();
+        prune_metrics_if_due(&self.model);
 
         self.bound.retain(|port, _| bound.contains(port));
         self.sockets.serve(&self.bound).await
