@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -152,7 +153,17 @@ fn inherited_children() -> Vec<Pid> {
 pub fn run<F: Future<Output = Result<(), Fatal>>>(
     role: impl FnOnce(ShutdownSignal) -> F,
 ) -> Result<(), Fatal> {
-    run_with_exec(role, &[SIGINT, SIGTERM], |_| Ok(()), exec_again)
+    run_with_exec(boxed(role), &[SIGINT, SIGTERM], &|_| Ok(()), exec_again)
+}
+
+/// A role without its type, so that the code that runs it is compiled once and not per command.
+type Role<'a> = Box<dyn FnOnce(ShutdownSignal) -> RoleFuture<'a> + 'a>;
+type RoleFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Fatal>> + 'a>>;
+
+fn boxed<'a, F: Future<Output = Result<(), Fatal>> + 'a>(
+    role: impl FnOnce(ShutdownSignal) -> F + 'a,
+) -> Role<'a> {
+    Box::new(|shutdown| -> RoleFuture<'a> { Box::pin(role(shutdown)) })
 }
 
 /// Why a role has ended.
@@ -176,7 +187,7 @@ pub fn run_service<F: Future<Output = Result<(), Fatal>>>(
 ) -> Result<(), Fatal> {
     let mut signals = vec![SIGINT, SIGTERM, SIGUSR2];
     signals.extend((is_ignored(SIGHUP) == Some(false)).then_some(SIGHUP));
-    run_with_exec(role, &signals, at_end, exec_again)
+    run_with_exec(boxed(role), &signals, &at_end, exec_again)
 }
 
 /// Whether this process was started with a signal ignored, as by `nohup`.
@@ -197,10 +208,10 @@ fn ending(last_signal: i32, result: &Result<(), Fatal>) -> Ending {
     }
 }
 
-fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
-    role: impl FnOnce(ShutdownSignal) -> F,
+fn run_with_exec(
+    role: Role<'_>,
     shutdown_signals: &[i32],
-    at_end: impl Fn(Ending) -> Result<(), Fatal>,
+    at_end: &dyn Fn(Ending) -> Result<(), Fatal>,
     exec: fn() -> Result<(), Fatal>,
 ) -> Result<(), Fatal> {
     // Tokio reports a signal later than its handler runs, and not at all once the role has
@@ -309,6 +320,6 @@ mod tests {
             assert_eq!(ending, Ending::Terminated);
             Ok(())
         };
-        run_with_exec(role, &[SIGTERM], at_end, || Err(Fatal("restarted".into()))).unwrap();
+        run_with_exec(boxed(role), &[SIGTERM], &at_end, || Err(Fatal("restarted".into()))).unwrap();
     }
 }
