@@ -24,6 +24,8 @@ mod pull;
 mod requests;
 mod scale;
 mod scheduler;
+mod small_machine;
+mod soak;
 mod weight;
 
 use std::error::Error;
@@ -53,6 +55,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("memory", "PSS of all knarr processes, idle and with 30 Pods", memory),
     ("pod-latency", "a Pod's creation to Running, one at a time and 30 at once", pod_latency),
     ("node", "Pods one by one, at once and idle, beside containerd with crun", node::node),
+    ("small-machine", "nginx Pods within 512 MB for everything", small_machine::small_machine),
     ("container", "create, start, end, delete of a container, beside crun", container),
     ("pull", "a 200 MB image from a registry on the loopback, beside containerd", pull::pull),
     ("proxy", "packet rules of 1,000 and 10,000 Services and a change, beside nft -f", proxy),
@@ -85,6 +88,7 @@ const LONG: &[Long] = &[
     ("containers", "real containers on several nodes", 10_000, containers::containers),
     ("idle-writes", "disk writes of an idle cluster, over seconds", 600, idle_writes::idle_writes),
     ("ingress", "requests through an Ingress during rollouts", 100_000_000, ingress::ingress),
+    ("soak", "memory while namespaces are created, used and deleted", 1_200, soak::soak),
 ];
 
 /// Cargo examples that benchmarks run.
@@ -124,7 +128,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let unknown_flags = args.iter().filter(|arg| arg.starts_with("--") && !is_known_flag(arg));
     let unknown = names.iter().copied().filter(|name| !is_benchmark(name));
     if let Some(unknown) = unknown.chain(unknown_flags.map(String::as_str)).next() {
-        let usage = known.clone().map(|(name, about)| format!("\n  {name:<12} {about}"));
+        let usage = known.clone().map(|(name, about)| format!("\n  {name:<13} {about}"));
         return Err(format!("no benchmark {unknown}; there are:{}", usage.collect::<String>()));
     }
 
@@ -306,6 +310,7 @@ fn memory(site: &Site) -> Outcome<Vec<Row>> {
         Ok(looks.collect::<Outcome<Vec<_>>>()?.into_iter().unzip())
     };
     site.import()?;
+    site.drop_binary_from_page_cache()?;
     let cluster = site.up()?;
     let (idle, idle_anonymous) = look(&cluster)?;
     let mut pods = cluster.pods()?;

@@ -59,6 +59,12 @@ impl Site {
         self.run(&format!("images import {archive} --root-dir {}", self.dir.join(folder).display()))
     }
 
+    /// The kernel maps more pages of a file that has just been written, and charges cached pages to
+    /// the cgroup that read them first.
+    pub(super) fn drop_binary_from_page_cache(&self) -> Outcome<()> {
+        drop_from_page_cache(&self.knarr)
+    }
+
     /// Starts a cluster and waits for `Ready`.
     pub(super) fn up(&self) -> Outcome<Cluster<'_>> {
         self.up_with("")
@@ -144,16 +150,17 @@ impl Cluster<'_> {
 
     /// Total and anonymous PSS of all knarr processes, shims included, in MB.
     pub(super) fn memory(&self) -> Outcome<(f64, f64)> {
-        let mut total = 0.0;
-        let mut anonymous = 0.0;
-        for process in self.processes()? {
-            // The shim of a deleted Pod may exit at any time.
-            let rollup = fs::read_to_string(process.join("smaps_rollup"));
-            let Some(rollup) = rollup.ok().filter(|rollup| !rollup.is_empty()) else { continue };
-            total += megabytes(&rollup, "Pss:")?;
-            anonymous += megabytes(&rollup, "Pss_Anon:")?;
-        }
-        Ok((total, anonymous))
+        memory_of(&self.processes()?)
+    }
+
+    /// Anonymous PSS of the processes that live as long as the cluster, in MB.
+    pub(super) fn memory_without_shims(&self) -> Outcome<f64> {
+        let mut processes = self.processes()?;
+        processes.retain(|process| {
+            let command = fs::read_to_string(process.join("cmdline"));
+            command.is_ok_and(|command| command.split('\0').nth(1) != Some("pod-shim"))
+        });
+        Ok(memory_of(&processes)?.1)
     }
 
     /// The directories in `/proc` of all processes of the binary.
@@ -163,6 +170,29 @@ impl Cluster<'_> {
             |dir: &PathBuf| fs::read_link(dir.join("exe")).is_ok_and(|exe| exe == binary);
         Ok(fs::read_dir("/proc")?.flatten().map(|entry| entry.path()).filter(is_knarr).collect())
     }
+}
+
+/// Total and anonymous PSS of the processes with these directories in `/proc`, in MB.
+pub(super) fn memory_of(processes: &[PathBuf]) -> Outcome<(f64, f64)> {
+    let mut total = 0.0;
+    let mut anonymous = 0.0;
+    for process in processes {
+        // The shim of a deleted Pod may exit at any time.
+        let rollup = fs::read_to_string(process.join("smaps_rollup"));
+        let Some(rollup) = rollup.ok().filter(|rollup| !rollup.is_empty()) else { continue };
+        total += megabytes(&rollup, "Pss:")?;
+        anonymous += megabytes(&rollup, "Pss_Anon:")?;
+    }
+    Ok((total, anonymous))
+}
+
+/// Pages that a process has mapped stay.
+pub(super) fn drop_from_page_cache(file: &Path) -> Outcome<()> {
+    File::open(file)?.sync_all()?;
+
+    let mut dd = Command::new("dd");
+    dd.arg(format!("if={}", file.display())).args(["iflag=nocache", "count=0", "status=none"]);
+    dd.status()?.success().then_some(()).ok_or("dd failed to drop a file from the cache".into())
 }
 
 /// A line of `smaps_rollup`, which counts in units of 1024 bytes.
