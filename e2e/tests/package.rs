@@ -49,7 +49,7 @@ fn release_of_a_given_binary_is_reproducible_and_complete() {
 }
 
 #[test]
-fn build_uses_thin_lto_on_a_small_machine_but_never_for_a_release() {
+fn only_a_release_build_uses_lto_unless_asked() {
     alone(|machine| run_script(&machine.path(""), "lto.sh", &[]));
 }
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The LTO setting that scripts/build passes to Cargo. Needs a mount namespace of its own.
+# The LTO setting that scripts/build passes to Cargo.
 set -euo pipefail
 build=$(dirname "$0")/../../../scripts/build
 mkdir bin
@@ -13,15 +13,7 @@ export PATH=$PWD/bin:$PATH CARGO_TARGET_DIR=$PWD/target KNARR_COMMIT=0 SOURCE_DA
 unset CARGO_PROFILE_RELEASE_LTO
 expect() { diff <(echo "lto=$1") <("$build" "${@:2}" 2>&1 | grep '^lto='); }
 
-echo 'MemTotal: 16000000 kB' >meminfo
-mount --bind meminfo /proc/meminfo
-expect fat
+expect ""
+expect fat --reproducible
 CARGO_PROFILE_RELEASE_LTO=thin expect thin
 CARGO_PROFILE_RELEASE_LTO=thin expect fat --reproducible
-CARGO_BUILD_TARGET=aarch64-unknown-linux-gnu expect fat
-echo 'MemTotal: 8000000 kB' >meminfo
-CARGO_BUILD_TARGET=x86_64-unknown-linux-gnu expect fat
-CARGO_BUILD_TARGET=aarch64-unknown-linux-gnu expect thin
-echo 'MemTotal: 4000000 kB' >meminfo
-expect thin
-expect fat --reproducible
