@@ -110,6 +110,41 @@ fn kubernetes_endpoints_list_only_running_api_servers() {
     });
 }
 
+#[test]
+fn watch_resumes_on_a_restarted_server_until_etcd_compacts() {
+    alone(|machine| {
+        let etcd = Etcd::start(machine, 1, "http", "");
+        let servers = etcd.servers();
+        let flags = format!("@data @kubeconfig --etcd-servers {servers}");
+        let mut server = serve(machine, &flags);
+
+        machine.kubectl("create configmap before");
+        let from = machine.value("configmap/before", ".metadata.resourceVersion");
+        machine.kubectl("create configmap a");
+        machine.kubectl("label configmap a seen=yes");
+        let labelled = machine.value("configmap/a", ".metadata.resourceVersion");
+        machine.kubectl("delete configmap a");
+
+        server.end(Signal::KILL);
+        let _restarted = serve(machine, &flags);
+        machine.kubectl("create configmap a");
+
+        let event_types = |selector: &str| -> Vec<String> {
+            let path = "/api/v1/namespaces/default/configmaps?watch=1&timeoutSeconds=3";
+            let events =
+                machine.kubectl(&format!("get --raw {path}&resourceVersion={from}&{selector}"));
+            let events = events.lines().map(|line| line.parse::<Value>().unwrap());
+            events.map(|event| event["type"].as_str().unwrap().to_owned()).collect()
+        };
+        let by_name = "fieldSelector=metadata.name=a";
+        assert_eq!(event_types(by_name), ["ADDED", "MODIFIED", "DELETED", "ADDED"]);
+        assert_eq!(event_types("labelSelector=seen"), ["ADDED", "DELETED"]);
+
+        Outcome::of(&mut etcdctl(&servers, &format!("compact {labelled}"))).success();
+        assert_eq!(event_types(by_name), ["ERROR"]);
+    });
+}
+
 /// Writes a ConfigMap as upstream's API server does.
 fn foreign(etcd: &Etcd<'_>) {
     let field = |tag: u8, parts: &[&[u8]]| {

@@ -71,8 +71,8 @@ impl CatchUp {
 }
 
 impl Store {
-    /// One batch of a range's changes with `after < revision <= upto`, from memory or from disk.
-    /// Cancel safe.
+    /// One batch of a range's changes with `after < revision <= upto`, from memory, from disk or
+    /// from an external etcd. Cancel safe.
     ///
     /// # Errors
     /// [`WatchError`].
@@ -100,7 +100,11 @@ impl Store {
         }
 
         self.check_compacted(after)?;
-        self.archived_events(range.clone(), after, upto).await
+        match self.external() {
+            // Boxed, because its size would otherwise add to every idle watch.
+            Some(external) => Box::pin(external.events(range.clone(), after, upto)).await,
+            None => self.archived_events(range.clone(), after, upto).await,
+        }
     }
 
     fn check_compacted(&self, after: Revision) -> Result<(), WatchError> {

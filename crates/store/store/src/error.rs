@@ -212,7 +212,7 @@ pub enum PastError {
         /// The offset in the file, in bytes.
         offset: u64,
     },
-    /// A history archive file cannot be read.
+    /// A history archive file, or an external etcd, cannot be read.
     #[error("{file}: {why}")]
     Io {
         /// The file name.

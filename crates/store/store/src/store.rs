@@ -598,6 +598,13 @@ impl Store {
         self.shared.hub.settings()
     }
 
+    pub(crate) fn external(&self) -> Option<&External> {
+        match &self.shared.backend {
+            Backend::Log(_) => None,
+            Backend::External(external) => Some(external),
+        }
+    }
+
     pub(crate) fn hub(&self) -> &Hub {
         &self.shared.hub
     }
@@ -607,7 +614,7 @@ impl Store {
     pub fn past(&self) -> Past {
         let archive = match &self.shared.backend {
             Backend::Log(log) => log.archive.upgrade(),
-            // There is no archive: history ends at etcd's compaction.
+            // There is no archive: only watches read older changes, from etcd.
             Backend::External(_) => None,
         };
         Past { keyspace: self.shared.keyspace.clone(), archive }

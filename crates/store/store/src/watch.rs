@@ -263,8 +263,8 @@ impl Watch {
         }
     }
 
-    /// The next changes, if any; waits only for disk reads of archived history. Never splits a
-    /// revision. Cancel safe.
+    /// The next changes, if any; waits only for reads of history that has left memory. Never splits
+    /// a revision. Cancel safe.
     ///
     /// # Errors
     /// [`WatchError`]; the watch has then ended.

@@ -31,6 +31,7 @@ use crate::clock::{Clock, SystemClock};
 use crate::error::StoreError;
 use crate::external::Link;
 use crate::external::failure::{chain, refusal};
+use crate::external::history::History;
 use crate::external::load::load;
 use crate::external::peers::ANSWER;
 use crate::external::wire::{self, Scope, named, signed};
@@ -48,7 +49,8 @@ pub(crate) struct Mirror {
     pub(crate) keyspace: Arc<RwLock<Keyspace>>,
     pub(crate) announce: watch::Sender<Revision>,
     pub(crate) hub: Arc<Hub>,
-    pub(crate) history: HistoryLimits,
+    pub(crate) history: Arc<History>,
+    pub(crate) limits: HistoryLimits,
     pub(crate) clock: SystemClock,
 }
 
@@ -143,8 +145,9 @@ impl Mirror {
         let failed_over = peers.left(turn);
         tokio::pin!(failed_over);
 
+        let next = read_lock(&self.keyspace).revision().next();
         let checked = async {
-            let responses = self.open(channel.clone()).await;
+            let responses = self.link.watch(channel.clone(), self.is_limited, next).await;
             let responses = responses.map_err(|status| End::Broken(chain(&status)))?;
             // A serializable read needs no leader, but only a linearizable read can tell a lagging
             // member from a restored one.
@@ -212,28 +215,6 @@ impl Mirror {
         }
     }
 
-    /// Opens the watch with etcd's `hasleader` metadata, so that a partitioned member ends it.
-    async fn open(&self, channel: Channel) -> Result<Streaming<pb::WatchResponse>, Status> {
-        let (key, range_end) = named(&match self.is_limited {
-            true => self.link.scope.range(),
-            false => KeyRange::prefix(Bytes::new()),
-        });
-        let next = read_lock(&self.keyspace).revision().0 + 1;
-        let create = pb::WatchCreateRequest {
-            key,
-            range_end,
-            start_revision: signed(next),
-            fragment: true,
-            ..pb::WatchCreateRequest::default()
-        };
-        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-
-        let mut request = Request::new(stream::iter([create]).chain(stream::pending()));
-        request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
-        Ok(client.watch(request).await?.into_inner())
-    }
-
     /// Handles a watch response. A fragmented one is applied when its last fragment arrives.
     fn handle_response(
         &mut self,
@@ -258,6 +239,9 @@ impl Mirror {
         let last_put = events.iter().rfind(|event| event.r#type() == mvccpb::event::EventType::Put);
         self.anchor = last_put.and_then(|event| event.kv.clone()).or(self.anchor.take());
 
+        let compacted = read_lock(&self.keyspace).compacted();
+        self.history.append(&events, compacted);
+
         let steps = group_by_revision(&self.link.scope, events);
         if steps.is_empty() {
             return;
@@ -267,7 +251,7 @@ impl Mirror {
         for (revision, changes) in steps {
             keyspace.mirror(revision, changes);
         }
-        keyspace.forget_within(self.history, usize::MAX);
+        keyspace.forget_within(self.limits, usize::MAX);
         drop(keyspace);
 
         self.publish();
@@ -291,10 +275,40 @@ impl Mirror {
         };
 
         self.anchor = fresh.anchor;
+        self.history.reset(fresh.keyspace.revision());
         let old = std::mem::replace(&mut *write_lock(&self.keyspace), fresh.keyspace);
         self.publish();
         // Dropping a large keyspace is slow.
         tokio::task::spawn_blocking(move || drop(old));
+    }
+}
+
+impl Link {
+    /// Watches all keys that etcd's user may read, from revision `next`. etcd's `hasleader`
+    /// metadata makes a partitioned member end the watch.
+    pub(super) async fn watch(
+        &self,
+        channel: Channel,
+        is_limited: bool,
+        next: Revision,
+    ) -> Result<Streaming<pb::WatchResponse>, Status> {
+        let (key, range_end) = named(&match is_limited {
+            true => self.scope.range(),
+            false => KeyRange::prefix(Bytes::new()),
+        });
+        let create = pb::WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: signed(next.0),
+            fragment: true,
+            ..pb::WatchCreateRequest::default()
+        };
+        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+
+        let mut request = Request::new(stream::iter([create]).chain(stream::pending()));
+        request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+        let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
+        Ok(client.watch(request).await?.into_inner())
     }
 }
 

@@ -7,6 +7,7 @@
 //! * `peers` – endpoint selection; `wire` – message conversion; `failure` – error classification.
 //! * `load` – the initial read; `mirror` – the watch.
 //! * `fresh` – the read barrier and compaction detection.
+//! * `history` – changes that have left the mirror's memory.
 //! * `compact` – upstream's compaction protocol.
 //!
 //! Invariant: a write that may have been applied is never resent.
@@ -14,6 +15,7 @@
 mod compact;
 mod failure;
 mod fresh;
+mod history;
 mod load;
 mod mirror;
 mod peers;
@@ -29,7 +31,8 @@ use knarr_etcdpb::etcdserverpb as pb;
 use knarr_etcdpb::etcdserverpb::kv_client::KvClient;
 use knarr_etcdpb::etcdserverpb::lease_client::LeaseClient;
 use knarr_mvcc_core::{
-    Answer, Command, HistoryLimits, Keyspace, LeaseId, Revision, Txn, TxnResponse,
+    Answer, Command, Compacted, EventBatch, HistoryLimits, KeyRange, Keyspace, LeaseId, Refusal,
+    Revision, Txn, TxnResponse,
 };
 use knarr_os::sync::lock;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -37,11 +40,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::clock::SystemClock;
-use crate::error::StoreError;
+use crate::error::{PastError, StoreError, WatchError};
+use crate::external::history::History;
 use crate::external::mirror::Mirror;
 use crate::external::peers::{PATIENCE, Peers, Repeat};
 use crate::external::wire::{Scope, revision, signed};
-use crate::store::write_lock;
+use crate::store::{read_lock, write_lock};
 use crate::watch::Hub;
 
 pub use tls::Tls;
@@ -77,6 +81,7 @@ pub(crate) struct External {
     durable: watch::Receiver<Revision>,
     fresh: mpsc::Sender<fresh::RevisionWaiter>,
     rolled_back: watch::Receiver<bool>,
+    history: Arc<History>,
     /// With a prefix watch only: the revision of the last write that forced progress.
     synced: Option<tokio::sync::Mutex<Revision>>,
     tasks: Mutex<JoinSet<()>>,
@@ -95,7 +100,7 @@ impl External {
     /// Loads the mirror and starts watching etcd.
     pub(crate) async fn connect(
         config: ExternalConfig,
-        history: HistoryLimits,
+        limits: HistoryLimits,
     ) -> Result<(Self, Connected), StoreError> {
         let peers = Peers::new(&config.endpoints, &config.tls);
         let peers = Arc::new(peers.map_err(|reason| StoreError::Etcd(reason.into()))?);
@@ -110,6 +115,7 @@ impl External {
         let (announce, durable) = watch::channel(revision);
         let keyspace = Arc::new(RwLock::new(keyspace));
         let hub = Arc::<Hub>::default();
+        let history = Arc::new(History::new(link.clone(), is_limited, revision));
         let cluster = header.cluster_id;
         let term = header.raft_term;
         let mirror = Mirror {
@@ -120,7 +126,8 @@ impl External {
             keyspace: keyspace.clone(),
             announce,
             hub: hub.clone(),
-            history,
+            history: history.clone(),
+            limits,
             clock: SystemClock::default(),
         };
         mirror.publish();
@@ -147,7 +154,31 @@ impl External {
         let tasks = Mutex::new(tasks);
         let keyspace = connected.keyspace.clone();
         let synced = is_limited.then(Default::default);
-        Ok((Self { link, keyspace, durable, fresh, rolled_back, synced, tasks }, connected))
+        let external = Self { link, keyspace, durable, fresh, rolled_back, history, synced, tasks };
+        Ok((external, connected))
+    }
+
+    /// One batch of a range's changes with `after < revision <= upto`, read from etcd. Cancel safe.
+    pub(crate) async fn events(
+        &self,
+        range: KeyRange,
+        after: Revision,
+        upto: Revision,
+    ) -> Result<EventBatch, WatchError> {
+        let newest = *self.durable.borrow();
+        let batch = self.history.clone().events(range, after, upto, newest).await;
+
+        batch.map_err(|error| match error {
+            // A watch can certainly resume where the mirror's own history begins.
+            StoreError::Refused(Refusal::Compacted(_)) => {
+                let oldest = read_lock(&self.keyspace).oldest_readable().next();
+                WatchError::Compacted(Compacted { oldest })
+            }
+            StoreError::Closed => WatchError::Closed,
+            error => {
+                WatchError::Past(PastError::Io { file: "etcd".into(), why: error.to_string() })
+            }
+        })
     }
 
     /// Becomes true when etcd no longer has the history that the mirror followed.
@@ -194,9 +225,7 @@ impl External {
         }
         let mut synced = synced.lock().await;
         if *synced < revision {
-            let request = &pb::PutRequest { key: self.link.scope.sync_key(), ..Default::default() };
-            let put = |channel| async move { KvClient::new(channel).put(request.clone()).await };
-            *synced = at(self.link.peers.ask(Repeat::Always, put).await?.header);
+            *synced = self.link.write_sync_key().await?;
         }
         Ok(())
     }
@@ -289,9 +318,24 @@ impl Link {
         }
     }
 
+    /// Makes a revision that a watch of our prefix sees, and returns it.
+    async fn write_sync_key(&self) -> Result<Revision, StoreError> {
+        let request = &pb::PutRequest { key: self.scope.sync_key(), ..Default::default() };
+        let put = |channel| async move { KvClient::new(channel).put(request.clone()).await };
+        Ok(at(self.peers.ask(Repeat::Always, put).await?.header))
+    }
+
     pub(crate) async fn txn(&self, txn: &Txn) -> Result<TxnResponse, StoreError> {
         let repeat = if txn.only_reads() { Repeat::Always } else { Repeat::Undone };
-        let request = &self.scope.txn(txn);
+        let request = self.scope.txn(txn);
+        self.send_txn(repeat, &request).await
+    }
+
+    async fn send_txn(
+        &self,
+        repeat: Repeat,
+        request: &pb::TxnRequest,
+    ) -> Result<TxnResponse, StoreError> {
         let call = |channel| async move {
             let client = KvClient::new(channel).max_decoding_message_size(usize::MAX);
             { client }.txn(request.clone()).await

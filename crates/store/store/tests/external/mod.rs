@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 
 mod compaction;
 mod loading;
+mod resuming;
 mod road;
 mod rotation;
 
