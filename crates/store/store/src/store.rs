@@ -20,7 +20,7 @@ use crate::config::{Identity, StoreConfig};
 use crate::disk::Disk;
 use crate::engine::{Engine, Failure};
 use crate::error::{OpenError, PastError, StoreError};
-use crate::external::{External, ExternalConfig};
+use crate::external::{External, ExternalConfig, Replaced};
 use crate::group::{
     self, ClusterStatus, GroupConfig, GroupStatus, LeaderResponse, Question, ReplyChannel,
 };
@@ -419,10 +419,11 @@ impl Store {
     /// [`StoreError`]; after `Failed` and `Unknown` the outcome is unknown, after all others
     /// nothing happened.
     pub async fn txn(&self, txn: Txn) -> Result<TxnResponse, StoreError> {
-        self.txn_by(None, txn).await
+        self.command(Command::Txn(txn)).await.map(txn_response)
     }
 
-    /// As [`Store::txn`], and records the author if [`Store::records_authors`].
+    /// As [`Store::txn`], and records the author if [`Store::records_authors`]. With an external
+    /// etcd, the response may lack the versions that puts replaced.
     ///
     /// # Errors
     /// As [`Store::txn`].
@@ -436,10 +437,7 @@ impl Store {
             _ => Command::Txn(txn),
         };
 
-        match self.command(command).await? {
-            Answer::Txn(response) => Ok(response),
-            other => unreachable!("a transaction answered {other:?}"),
-        }
+        self.execute(command, Replaced::Omit).await.map(txn_response)
     }
 
     /// False with an external etcd, and in a group until all its members can read authors.
@@ -729,7 +727,11 @@ impl Store {
     ///
     /// # Errors
     /// As [`Store::txn`].
-    pub async fn command(&self, command: Command) -> Result<Answer, StoreError> {
+    pub fn command(&self, command: Command) -> impl Future<Output = Result<Answer, StoreError>> {
+        self.execute(command, Replaced::Return)
+    }
+
+    async fn execute(&self, command: Command, replaced: Replaced) -> Result<Answer, StoreError> {
         command.check().map_err(StoreError::Refused)?;
         let measures = &self.shared.measures;
         let _under_way = measures.begin();
@@ -737,7 +739,7 @@ impl Store {
             Backend::Log(_) if self.is_corrupt() => Err(StoreError::Corrupt),
             Backend::Log(log) => log.submit(command, &self.shared.config).await,
             // Boxed, because its size would otherwise add to every local write's future.
-            Backend::External(external) => Box::pin(external.submit(command)).await,
+            Backend::External(external) => Box::pin(external.submit(command, replaced)).await,
         };
         measures.note(&result);
         result
@@ -818,6 +820,13 @@ impl Drop for Log {
         let (done, _) = oneshot::channel();
         // It may be closed already.
         let _ = self.queue.send(Message::Close(done));
+    }
+}
+
+fn txn_response(answer: Answer) -> TxnResponse {
+    match answer {
+        Answer::Txn(response) => response,
+        other => unreachable!("a transaction answered {other:?}"),
     }
 }
 

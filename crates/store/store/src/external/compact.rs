@@ -13,7 +13,7 @@ use knarr_mvcc_core::{
 use tokio::time::sleep;
 
 use crate::error::StoreError;
-use crate::external::{Link, wire::Scope};
+use crate::external::{Link, Replaced, wire::Scope};
 
 /// Upstream's key. Its value is the compacted revision, and its version counts the rounds.
 const KEY: Bytes = Bytes::from_static(b"compact_rev_key");
@@ -69,7 +69,7 @@ pub(crate) async fn run(link: Link, every: Duration) {
 }
 
 async fn compete(link: &Link, turn: &mut CompactorState) -> Result<(), StoreError> {
-    let answer = link.txn(&turn.bid()).await?;
+    let answer = link.txn(&turn.bid(), Replaced::Omit).await?;
     let (next, compact) = turn.after_round(&answer);
     *turn = next;
     let Some(revision) = compact else { return Ok(()) };

@@ -66,6 +66,13 @@ pub struct ExternalConfig {
     pub compact_every: Duration,
 }
 
+/// Whether etcd returns the versions that puts replace, which costs it a read for each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Replaced {
+    Return,
+    Omit,
+}
+
 /// A client of etcd, limited to a key scope.
 #[derive(Clone, Debug)]
 pub(crate) struct Link {
@@ -231,11 +238,15 @@ impl External {
     }
 
     /// Sends a command to etcd, and returns once the mirror reflects it.
-    pub(crate) async fn submit(&self, command: Command) -> Result<Answer, StoreError> {
+    pub(crate) async fn submit(
+        &self,
+        command: Command,
+        replaced: Replaced,
+    ) -> Result<Answer, StoreError> {
         let (answer, etcd_revision) = match command {
             Command::Txn(txn) => {
                 let seen = *self.durable.borrow();
-                let response = self.link.txn(&txn).await?;
+                let response = self.link.txn(&txn, replaced).await?;
                 let etcd_revision = response.revision;
                 if etcd_revision < seen {
                     return Err(StoreError::Unknown(fresh::RESTORED.into()));
@@ -325,9 +336,16 @@ impl Link {
         Ok(at(self.peers.ask(Repeat::Always, put).await?.header))
     }
 
-    pub(crate) async fn txn(&self, txn: &Txn) -> Result<TxnResponse, StoreError> {
+    pub(crate) async fn txn(
+        &self,
+        txn: &Txn,
+        replaced: Replaced,
+    ) -> Result<TxnResponse, StoreError> {
         let repeat = if txn.only_reads() { Repeat::Always } else { Repeat::Undone };
-        let request = self.scope.txn(txn);
+        let mut request = self.scope.txn(txn);
+        if replaced == Replaced::Omit {
+            wire::omit_replaced(&mut request);
+        }
         self.send_txn(repeat, &request).await
     }
 

@@ -237,6 +237,15 @@ impl Scope {
     }
 }
 
+/// Makes a transaction's own puts omit the versions that they replace.
+pub(crate) fn omit_replaced(txn: &mut pb::TxnRequest) {
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        if let Some(Request::RequestPut(put)) = &mut op.request {
+            put.prev_kv = false;
+        }
+    }
+}
+
 /// A range as etcd encodes it: a zero byte means the first key as start, and unbounded as end.
 pub fn named(range: &KeyRange) -> (Bytes, Bytes) {
     const ZERO: Bytes = Bytes::from_static(b"\0");

@@ -290,6 +290,17 @@ async fn values_are_canonicalized_in_loads_watches_and_responses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn api_server_write_does_not_fetch_the_replaced_value() {
+    let etcd = Etcd::of(1).await;
+    let store = store(etcd.endpoints()).await;
+    store.txn(put("a", "1")).await.unwrap();
+
+    let answer = store.txn_by(None, put("a", "2")).await.unwrap();
+    assert_eq!(answer.responses, [OpResponse::Put(None)]);
+    assert_eq!(get(&store, "a").unwrap().value, "2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unreachable_endpoint_is_named_in_the_error() {
     let endpoints = vec!["http://127.0.0.1:1".to_owned()];
     let external = ExternalConfig {
