@@ -15,6 +15,7 @@ mod observer;
 mod options;
 mod phases;
 mod traffic;
+mod upstream;
 
 use std::fs;
 use std::time::Instant;

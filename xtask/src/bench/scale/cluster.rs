@@ -31,6 +31,7 @@ pub(super) struct Cpu {
 impl<'a> Cluster<'a> {
     pub(super) fn start(site: &'a Site, options: &Options, nodes: usize) -> Outcome<Self> {
         let control_plane = match options.uses_etcd {
+            true if options.is_upstream => ControlPlane::upstream(site)?,
             true => ControlPlane::on_etcd(site)?,
             false => ControlPlane::embedded(site)?,
         };

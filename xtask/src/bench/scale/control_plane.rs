@@ -1,4 +1,5 @@
 //! The control plane under test: one server on its own store, or three on three etcd members.
+//! The three may be upstream's.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -9,6 +10,7 @@ use std::thread;
 
 use serde_json::Value;
 
+use super::upstream;
 use crate::bench::api::Connection;
 use crate::bench::process::Process;
 use crate::bench::{Outcome, Site};
@@ -17,6 +19,8 @@ use crate::bench::{Outcome, Site};
 pub(super) const DIR: &str = "scale";
 const FIRST_PORT: u16 = 6443;
 const ETCD_MEMBERS: u16 = 3;
+const CLUSTER_CIDR: &str = "--cluster-cidr=10.128.0.0/9";
+const SERVICE_CIDR: &str = "--service-cluster-ip-range=10.96.0.0/12";
 /// The unit of `/proc/PID/stat`.
 const SECONDS_PER_TICK: f64 = 0.01;
 
@@ -42,6 +46,9 @@ struct Server {
 pub(super) struct ControlPlane<'a> {
     pub(super) site: &'a Site,
     servers: Vec<Server>,
+    is_upstream: bool,
+    /// Upstream's controller manager and scheduler, which count as servers for CPU and memory.
+    controllers: Vec<Process>,
     etcd: Vec<Process>,
     /// The CPU seconds of servers that were killed.
     killed_cpu: f64,
@@ -50,19 +57,39 @@ pub(super) struct ControlPlane<'a> {
 impl<'a> ControlPlane<'a> {
     /// Starts one server, and waits until it is ready.
     pub(super) fn embedded(site: &'a Site) -> Outcome<Self> {
-        Self { site, servers: Vec::new(), etcd: Vec::new(), killed_cpu: 0.0 }.with_servers(1)
+        Self::new(site, Vec::new()).with_servers(1)
     }
 
     /// Starts three etcd members and a server for each, and waits until they are ready.
     pub(super) fn on_etcd(site: &'a Site) -> Outcome<Self> {
-        let etcd = (0..ETCD_MEMBERS).map(|n| start_etcd(site, n)).collect::<Outcome<_>>()?;
-        // curl retries until the members listen and have a leader.
-        let healthy = Command::new("curl")
-            .args(["-sf", "--retry", "30", "--retry-all-errors", "--retry-delay", "1"])
-            .args(["-o", "/dev/null", &format!("{}/health", etcd_url(0))])
-            .status()?;
-        healthy.success().then_some(()).ok_or("etcd did not become healthy")?;
-        Self { site, servers: Vec::new(), etcd, killed_cpu: 0.0 }.with_servers(ETCD_MEMBERS)
+        Self::new(site, start_etcd_cluster(site)?).with_servers(ETCD_MEMBERS)
+    }
+
+    /// The same with upstream's API servers, and its controller manager and scheduler.
+    pub(super) fn upstream(site: &'a Site) -> Outcome<Self> {
+        // A knarr server generates the certificates and the kubeconfig, and is stopped again.
+        let pki = Self::embedded(site)?.pki();
+        upstream::write_public_key(&pki)?;
+
+        let mut plane = Self::new(site, start_etcd_cluster(site)?);
+        plane.is_upstream = true;
+        let mut plane = plane.with_servers(ETCD_MEMBERS)?;
+
+        let kubeconfig = plane.write_kubeconfig_for("controllers", &[plane.admin().port])?;
+        let networks = [CLUSTER_CIDR, SERVICE_CIDR];
+        plane.controllers = upstream::start_controllers(site, &pki, &kubeconfig, networks)?;
+        Ok(plane)
+    }
+
+    fn new(site: &'a Site, etcd: Vec<Process>) -> Self {
+        Self {
+            site,
+            servers: Vec::new(),
+            is_upstream: false,
+            controllers: Vec::new(),
+            etcd,
+            killed_cpu: 0.0,
+        }
     }
 
     fn with_servers(mut self, count: u16) -> Outcome<Self> {
@@ -79,23 +106,34 @@ impl<'a> ControlPlane<'a> {
         Ok(self)
     }
 
-    fn start_server(&self, n: u16) -> Outcome<Server> {
+    fn server_command(&self, n: u16) -> Outcome<Command> {
+        if self.is_upstream {
+            return upstream::api_server(&self.pki(), n);
+        }
+
         let mut command = Command::new(&self.site.knarr);
-        command.args(["server", "--data-dir"]).arg(self.data(n)).args([
-            &format!("--secure-port={}", FIRST_PORT + n),
-            "--bind-address=127.0.0.1",
-            "--cluster-cidr=10.128.0.0/9",
-            "--service-cluster-ip-range=10.96.0.0/12",
-            "--gateway-http-port=0",
-            "--gateway-https-port=0",
-        ]);
+        command.args(["server", "--data-dir"]).arg(self.data(n));
+        command.args([CLUSTER_CIDR, "--gateway-http-port=0", "--gateway-https-port=0"]);
+        Ok(command)
+    }
+
+    fn start_server(&self, n: u16) -> Outcome<Server> {
+        let port = FIRST_PORT + n;
+        let mut command = self.server_command(n)?;
+        command.arg(format!("--secure-port={port}"));
+        command.args(["--bind-address=127.0.0.1", SERVICE_CIDR]);
         if !self.etcd.is_empty() {
-            // Each server prefers another member.
+            // Each of knarr's servers prefers another member.
             let members = (0..ETCD_MEMBERS).map(|member| etcd_url((n + member) % ETCD_MEMBERS));
             command.args(["--etcd-servers", &members.collect::<Vec<_>>().join(",")]);
         }
 
         let mut process = Process::run(self.site, &format!("server-{n}"), &mut command)?;
+        if self.is_upstream {
+            let ready = upstream::readiness(Admin { pki: self.pki(), port });
+            return Ok(Server { process, ready });
+        }
+
         let lines = BufReader::new(process.stdout()?).lines().map_while(Result::ok);
         let (send, ready) = channel();
         thread::spawn(move || {
@@ -144,19 +182,28 @@ impl<'a> ControlPlane<'a> {
 
     /// Writes an admin kubeconfig that lists all servers.
     pub(super) fn write_kubeconfig(&self) -> Outcome<PathBuf> {
+        let ports: Vec<u16> = (FIRST_PORT..).take(self.servers()).collect();
+        self.write_kubeconfig_for("hollow", &ports)
+    }
+
+    fn write_kubeconfig_for(&self, name: &str, ports: &[u16]) -> Outcome<PathBuf> {
         let admin_config = fs::read(self.data(0).join("admin.kubeconfig"))?;
         let mut config: Value = serde_json::from_slice(&admin_config)?;
-        let urls = (FIRST_PORT..).take(self.servers()).map(|it| format!("https://127.0.0.1:{it}"));
+        let urls = ports.iter().map(|it| format!("https://127.0.0.1:{it}"));
         config["clusters"][0]["cluster"]["server"] = urls.collect::<Vec<_>>().join(",").into();
 
-        let file = self.site.dir.join(DIR).join("hollow.kubeconfig");
+        let file = self.site.dir.join(DIR).join(format!("{name}.kubeconfig"));
         fs::write(&file, config.to_string())?;
         Ok(file)
     }
 
     /// The CPU seconds of all servers so far.
     pub(super) fn cpu(&self) -> Outcome<f64> {
-        Ok(self.killed_cpu + cpu_seconds(self.servers.iter().map(|server| &server.process))?)
+        Ok(self.killed_cpu + cpu_seconds(self.processes())?)
+    }
+
+    fn processes(&self) -> impl Iterator<Item = &Process> {
+        self.servers.iter().map(|server| &server.process).chain(&self.controllers)
     }
 
     /// The CPU seconds of all etcd members so far.
@@ -166,7 +213,7 @@ impl<'a> ControlPlane<'a> {
 
     /// The sum of the servers' peak RSS, in MB.
     pub(super) fn peak_memory(&self) -> Outcome<f64> {
-        let each = self.servers.iter().map(|server| server.process.peak_memory());
+        let each = self.processes().map(Process::peak_memory);
         each.sum::<Outcome<f64>>().map_err(|_| "a server exited".into())
     }
 }
@@ -177,6 +224,19 @@ pub(super) fn cpu_seconds<'a>(processes: impl IntoIterator<Item = &'a Process>) 
 
 fn etcd_url(n: u16) -> String {
     format!("http://127.0.0.1:{}", 2379 + 10 * n)
+}
+
+/// Starts the etcd members, and waits until they are healthy.
+fn start_etcd_cluster(site: &Site) -> Outcome<Vec<Process>> {
+    let etcd = (0..ETCD_MEMBERS).map(|n| start_etcd(site, n)).collect::<Outcome<Vec<_>>>()?;
+
+    // curl retries until the members listen and have a leader.
+    let healthy = Command::new("curl")
+        .args(["-sf", "--retry", "30", "--retry-all-errors", "--retry-delay", "1"])
+        .args(["-o", "/dev/null", &format!("{}/health", etcd_url(0))])
+        .status()?;
+    healthy.success().then_some(()).ok_or("etcd did not become healthy")?;
+    Ok(etcd)
 }
 
 fn start_etcd(site: &Site, n: u16) -> Outcome<Process> {

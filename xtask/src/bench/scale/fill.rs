@@ -24,6 +24,7 @@ pub(super) const HEAD: &str = "\
 pub(super) struct Figures {
     mode: String,
     servers: usize,
+    is_upstream: bool,
     nodes: usize,
     pods: usize,
     pods_running: usize,
@@ -46,6 +47,7 @@ impl Figures {
     pub(super) fn line(&self) -> String {
         let Self { mode, nodes, pods, pods_running, lease_failures, watch_relists, .. } = self;
         let store = if self.servers > 1 { ", etcd" } else { "" };
+        let peer = if self.is_upstream { ", upstream" } else { "" };
         let figures = [
             Some(self.seconds),
             self.pods_per_second,
@@ -56,7 +58,7 @@ impl Figures {
         ];
 
         format!(
-            "| {mode}{store} | {nodes} | {pods_running} of {pods} | {} | {lease_failures} \
+            "| {mode}{store}{peer} | {nodes} | {pods_running} of {pods} | {} | {lease_failures} \
              | {watch_relists} | {} |",
             figures.map(show).join(" | "),
             self.result
@@ -89,6 +91,7 @@ pub(super) fn run(
     Figures {
         mode: options.mode().to_owned(),
         servers: cluster.control_plane.servers(),
+        is_upstream: options.is_upstream,
         nodes: cluster.nodes,
         pods: load.pods(),
         server_peak_rss_mb: cluster.server_peak_rss,

@@ -10,7 +10,7 @@ use crate::bench::Outcome;
 const USAGE: &str = "usage: cargo xtask bench scale [--nodes 50,500] [--pods-per-node 30] \
     [--mode light|full] [--services PERCENT] \
     [--phases services,churn,restart,zone,dashboard[=SECONDS]] \
-    [--etcd] [--time-limit SECONDS] [--knarr PATH] [--json FILE]";
+    [--etcd] [--upstream] [--time-limit SECONDS] [--knarr PATH] [--json FILE]";
 
 pub(super) struct Options {
     pub(super) nodes: Vec<usize>,
@@ -21,6 +21,8 @@ pub(super) struct Options {
     pub(super) phases: Vec<(Phase, Duration)>,
     /// Whether three servers run on three etcd members, instead of one on its own store.
     pub(super) uses_etcd: bool,
+    /// Whether upstream's components run instead of knarr's servers. It implies `uses_etcd`.
+    pub(super) is_upstream: bool,
     /// For the setup of a size, and again for its load.
     pub(super) time_limit: Duration,
     pub(super) knarr: PathBuf,
@@ -36,6 +38,7 @@ impl Options {
             services_percent: 0,
             phases: Vec::new(),
             uses_etcd: false,
+            is_upstream: false,
             time_limit: Duration::from_secs(600),
             knarr: crate::bench::built(),
             json: None,
@@ -51,6 +54,10 @@ impl Options {
                 "--services" => options.services_percent = number(value()?)?,
                 "--phases" => options.phases = list(value()?, phase)?,
                 "--etcd" => options.uses_etcd = true,
+                "--upstream" => {
+                    options.uses_etcd = true;
+                    options.is_upstream = true;
+                }
                 "--time-limit" => options.time_limit = Duration::from_secs(number(value()?)?),
                 "--knarr" => options.knarr = value()?.into(),
                 "--json" => options.json = Some(value()?.into()),
