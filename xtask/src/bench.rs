@@ -26,7 +26,9 @@ mod scale;
 mod scheduler;
 mod small_machine;
 mod soak;
+mod upstream;
 mod weight;
+mod whole_node;
 
 use std::error::Error;
 use std::fs;
@@ -77,7 +79,8 @@ const BENCHMARKS: &[Benchmark] = &[
     ("dns", "questions for the addresses of 1,000 Services, beside unbound", dns),
     ("gateway", "requests from outside, plain and with TLS, beside nginx; route changes", gateway),
     ("quickstart", "the README's first command, with nothing compiled", weight::quickstart),
-    // Runs last: the plugins leave their bridge and chains behind.
+    // These run last, because they leave mounts, bridges and chains behind.
+    ("whole-node", "start and idle memory, beside upstream's components", whole_node::whole_node),
     ("cni", "ADD and DEL of the built-in CNI plugins, beside Debian's", cni::cni),
 ];
 

@@ -124,7 +124,7 @@ fn processors() -> Outcome<f64> {
 }
 
 /// Starts containerd with a private `/run`, a bridge and the test images. Returns its socket.
-fn start_containerd(site: &Site) -> Outcome<(Daemon, String)> {
+pub(super) fn start_containerd(site: &Site) -> Outcome<(Daemon, String)> {
     let mount = Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]).status()?;
     mount.success().then_some(()).ok_or("no /run for containerd")?;
     // crun refuses hybrid cgroups, yet creates directories at the v2 mount point, which systemd

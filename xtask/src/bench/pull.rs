@@ -19,6 +19,12 @@ const LAYERS: usize = 4;
 /// A daemon that is killed on drop.
 pub(super) struct Daemon(Child);
 
+impl Daemon {
+    pub(super) fn id(&self) -> u32 {
+        self.0.id()
+    }
+}
+
 impl Drop for Daemon {
     fn drop(&mut self) {
         // It may have exited already.
@@ -38,7 +44,7 @@ pub(super) fn daemon(command: &mut Command, ready: &str) -> Outcome<Daemon> {
     found.then_some(daemon).ok_or(format!("{command:?} did not say {ready:?}").into())
 }
 
-fn sh(dir: &Path, script: &str) -> Outcome<()> {
+pub(super) fn sh(dir: &Path, script: &str) -> Outcome<()> {
     let output = Command::new("sh").args(["-ec", script]).current_dir(dir).output()?;
     let said = String::from_utf8_lossy(&output.stderr);
     output.status.success().then_some(()).ok_or(format!("{script}: {said}").into())

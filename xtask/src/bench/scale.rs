@@ -15,7 +15,6 @@ mod observer;
 mod options;
 mod phases;
 mod traffic;
-mod upstream;
 
 use std::fs;
 use std::time::Instant;

@@ -10,10 +10,9 @@ use std::thread;
 
 use serde_json::Value;
 
-use super::upstream;
 use crate::bench::api::Connection;
 use crate::bench::process::Process;
-use crate::bench::{Outcome, Site};
+use crate::bench::{Outcome, Site, upstream};
 
 /// The directory of all state, within the site's.
 pub(super) const DIR: &str = "scale";
@@ -129,13 +128,19 @@ impl<'a> ControlPlane<'a> {
         }
 
         let mut process = Process::run(self.site, &format!("server-{n}"), &mut command)?;
+        let (send, ready) = channel();
         if self.is_upstream {
-            let ready = upstream::readiness(Admin { pki: self.pki(), port });
+            let pki = self.pki();
+            thread::spawn(move || {
+                if upstream::wait_until_ready(&pki, port).is_ok() && send.send(()).is_ok() {
+                    // A disconnect means a failure, so the sender lives on.
+                    std::mem::forget(send);
+                }
+            });
             return Ok(Server { process, ready });
         }
 
         let lines = BufReader::new(process.stdout()?).lines().map_while(Result::ok);
-        let (send, ready) = channel();
         thread::spawn(move || {
             lines.filter(|line| line.starts_with("Ready")).try_for_each(|_| send.send(()))
         });

@@ -1,18 +1,18 @@
-//! Upstream's control plane, to compare with knarr's on the same etcd. It uses the certificates
+//! Upstream's control plane, to compare with knarr's. It uses the certificates
 //! that a knarr server has generated.
 
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
-use super::control_plane::Admin;
-use crate::bench::process::Process;
-use crate::bench::{Outcome, Site};
+use super::api::Connection;
+use super::process::Process;
+use super::{Outcome, Site};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const API_SERVER_FLAGS: &str = "--authorization-mode=Node,RBAC \
     --enable-admission-plugins=NodeRestriction \
@@ -57,27 +57,21 @@ pub(super) fn api_server(pki: &Path, n: u16) -> Outcome<Command> {
     Ok(command)
 }
 
-/// Yields once an API server passes `/readyz`, and disconnects after [`START_TIMEOUT`].
-pub(super) fn readiness(admin: Admin) -> Receiver<()> {
-    let (send, ready) = channel();
-    let deadline = Instant::now() + START_TIMEOUT;
+/// Waits until an API server passes `/readyz`.
+pub(super) fn wait_until_ready(pki: &Path, port: u16) -> Outcome<()> {
+    let check = || {
+        TcpStream::connect(("127.0.0.1", port))?;
+        Connection::open(pki, port)?.send_as("application/json", "GET", "/readyz", "")
+    };
 
-    thread::spawn(move || {
-        while Instant::now() < deadline {
-            let response = admin
-                .connect()
-                .and_then(|mut server| server.send_as("application/json", "GET", "/readyz", ""));
-            if response.is_ok() {
-                // The benchmark may have ended.
-                let _ = send.send(());
-                // A disconnect means a failure, so the sender lives on.
-                std::mem::forget(send);
-                return;
-            }
-            thread::sleep(POLL_INTERVAL);
+    let began = Instant::now();
+    while let Err(error) = check() {
+        if began.elapsed() > START_TIMEOUT {
+            return Err(format!("kube-apiserver is not ready: {error}").into());
         }
-    });
-    ready
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
 }
 
 /// Starts kube-controller-manager and kube-scheduler. `networks` are the flags of the address
@@ -102,7 +96,7 @@ pub(super) fn start_controllers(
 }
 
 /// The path of a program that `scripts/fetch-upstream` has installed.
-fn program(name: &str) -> Outcome<PathBuf> {
+pub(super) fn program(name: &str) -> Outcome<PathBuf> {
     let variable = |name: &str| env::var_os(name).map(PathBuf::from);
     let home = variable("HOME").unwrap_or_else(|| "/root".into());
     let cache = variable("XDG_CACHE_HOME").unwrap_or_else(|| home.join(".cache"));
