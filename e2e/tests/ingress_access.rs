@@ -9,7 +9,7 @@ const NGINX: &str = "nginx.ingress.kubernetes.io";
 
 /// Waits until a request for `host` from the address `client` gets a status.
 #[track_caller]
-fn until_status(host: &str, client: &str, expected: &str) {
+pub(crate) fn until_status(host: &str, client: &str, expected: &str) {
     let mut curl = Command::new("curl");
     // A request on a backend connection that a new policy has cut hangs, and must be repeated.
     curl.args("--silent --output /dev/null --write-out %{http_code} --max-time 10".split(' '));
@@ -20,7 +20,7 @@ fn until_status(host: &str, client: &str, expected: &str) {
 }
 
 /// A Pod on a node, with a Service and an Ingress. The host and all objects are called `name`.
-fn serve(machine: &Machine, name: &str, node: &str) {
+pub(crate) fn serve(machine: &Machine, name: &str, node: &str) {
     let container = json!({"name": "nginx", "image": "nginx:1", "imagePullPolicy": "Never"});
     let pod = json!({"apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": name, "labels": {"app": name}},
@@ -30,7 +30,7 @@ fn serve(machine: &Machine, name: &str, node: &str) {
     machine.kubectl(&format!("create ingress {name} --rule {name}/*={name}:80"));
 }
 
-fn policy(machine: &Machine, ingress: &str) {
+pub(crate) fn policy(machine: &Machine, ingress: &str) {
     machine.apply(&format!(
         "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: p}}\n\
          spec: {{podSelector: {{}}, policyTypes: [Ingress], ingress: {ingress}}}\n"

@@ -5,6 +5,7 @@ use std::process::Command;
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
 use rustix::process::Signal;
 
+use crate::ingress_access::{policy, serve, until_status};
 use crate::nodes::{SECOND, import, ip, shell, sleeper, two_nodes, until_traced};
 
 const DUAL_STACK: &str =
@@ -34,10 +35,11 @@ fn on_second_node(machine: &Machine, script: &str) -> String {
     Outcome::of(Command::new("nsenter").args([&netns, "sh", "-ec", script])).success()
 }
 
-/// The number of routes through the tunnel, on both nodes.
+/// The number of routes to Pods through the tunnel, on both nodes.
 fn tunnel_routes(machine: &Machine) -> usize {
     let second = on_second_node(machine, "ip route show table all proto 107");
-    (ip("route show table all proto 107") + &second).matches("encap").count()
+    let routes = ip("route show table all proto 107") + &second;
+    routes.lines().filter(|route| route.contains("encap") && !route.contains(" table ")).count()
 }
 
 fn start_pods(machine: &Machine) {
@@ -96,6 +98,45 @@ fn network_that_checks_addresses_is_crossed_by_the_tunnel() {
         eventually(PATIENCE, "all routes are direct", || tunnel_routes(machine) == 0);
         monitor.until_output("proto 107", 2);
         assert_pods_connect(machine);
+    });
+}
+
+#[test]
+fn gateway_reaches_remote_pods_through_the_tunnel_from_its_node_address() {
+    alone(|machine| {
+        add_filter("cloud", ADDRESS_CHECK);
+        let mut up = two_nodes(machine, "");
+        on_second_node(machine, "echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter");
+        import(machine, "nginx");
+        eventually(PATIENCE, "both routes use the tunnel", || tunnel_routes(machine) == 2);
+
+        serve(machine, "two", SECOND);
+        until_status("two", "127.0.0.1", "200");
+        machine.page(&machine.value("pod/two", ".status.podIP"));
+        let cluster_ip = machine.value("service/two", ".spec.clusterIP");
+        eventually(PATIENCE, "the node reaches the Service", || {
+            let mut curl = Command::new("curl");
+            Outcome::of(curl.args(["--fail", "--max-time", "5", &cluster_ip])).status.success()
+        });
+
+        // The gateway is neither a Pod of the cluster nor the tunnel's address.
+        let system = "{matchLabels: {kubernetes.io/metadata.name: kube-system}}";
+        policy(machine, "[{from: [{ipBlock: {cidr: 10.42.0.0/16}}]}]");
+        until_status("two", "127.0.0.1", "502");
+        policy(machine, &format!("[{{from: [{{namespaceSelector: {system}}}]}}]"));
+        until_status("two", "127.0.0.1", "200");
+        policy(machine, "[]");
+        until_status("two", "127.0.0.1", "502");
+        policy(machine, "[{from: [{ipBlock: {cidr: 0.0.0.0/0, except: [10.42.0.0/16]}}]}]");
+        until_status("two", "127.0.0.1", "200");
+
+        let has_rule = || ip("rule").contains("fwmark 0x1000/0x1000");
+        ip("rule del priority 107");
+        eventually(PATIENCE, "the rule is restored", has_rule);
+
+        assert!(up.end(Signal::TERM).success());
+        machine.knarr("reset --yes @data @root").success();
+        assert!(!has_rule());
     });
 }
 

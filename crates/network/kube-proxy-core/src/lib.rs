@@ -52,5 +52,5 @@ pub use policies::{
 pub use routes::{LINKS, POD_ROUTERS, PodRoute, RouteKind, RoutePlan};
 pub use rules::{Config, Delta, Nodes, Rules};
 pub use sources::source_rules;
-pub use tunnel::{TUNNEL_PORT, tunnel_rules};
+pub use tunnel::{REPLY_MARK, TUNNEL_PORT, tunnel_rules};
 pub use wireguard::{Peer, PublicKey, WIREGUARD_ENDPOINTS, WIREGUARD_KEY, WIREGUARD_PORT};

@@ -52,6 +52,8 @@ pub enum Sysctl {
     IgnoreRedirectsV6,
     /// Connections from the node's loopback address may use the link.
     RouteLocalnet,
+    /// Packets may arrive on the link although the route to their source uses another one.
+    LooseReversePath,
 }
 
 impl Sysctl {
@@ -77,6 +79,7 @@ impl Sysctl {
             Self::IgnoreRedirectsV4 => ("ipv4", "accept_redirects", "0"),
             Self::IgnoreRedirectsV6 => ("ipv6", "accept_redirects", "0"),
             Self::RouteLocalnet => ("ipv4", "route_localnet", "1"),
+            Self::LooseReversePath => ("ipv4", "rp_filter", "2"),
         }
     }
 }

@@ -5,8 +5,12 @@
 //!
 //! A node with a WireGuard key sends only encrypted traffic to remote Pods, so it cannot reach a
 //! node without a key. All nodes decide that from the Node object.
+//!
+//! A connection from a node's own address, such as the gateway's, enters a tunnel with that source,
+//! which network policies match. The Pod's replies therefore have routes back through the tunnel.
+//! Masquerading to the tunnel's address instead would change what an `ipBlock` admits.
 
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::fmt;
 use core::net::IpAddr;
@@ -64,6 +68,8 @@ impl fmt::Display for PodRoute {
 pub struct RoutePlan {
     /// The complete set of desired routes.
     pub routes: BTreeSet<PodRoute>,
+    /// Host routes to the addresses of tunnelled nodes, only for replies of the node's own Pods.
+    pub replies: BTreeSet<PodRoute>,
     /// The node's own Pods.
     pub own_pods: Vec<Cidr>,
     /// Its own addresses.
@@ -134,6 +140,18 @@ impl RoutePlan {
         self.paths.push(path);
         way
     }
+
+    /// Routes replies to a node's address through the tunnel that leads to its Pods.
+    fn add_reply_route(&mut self, node: &Node, address: IpAddr, way: RouteKind) {
+        let Some(host) = Cidr::new(address, Family::of(address).bits()) else { return };
+        if !self.replies.insert(PodRoute { pods: host, way }) {
+            return;
+        }
+
+        if let Some(peer) = self.peers.iter_mut().flatten().find(|it| Some(it.key) == node.key) {
+            peer.allowed.push(host);
+        }
+    }
 }
 
 impl NodeTable {
@@ -156,6 +174,9 @@ impl NodeTable {
         let local_routing = self.pod_routing(node_name);
         let servers = self.iter().filter(|(_, node)| node.is_server);
         let server_routing = servers.filter_map(|(_, node)| node.routing).max();
+
+        let exclusive = self.exclusive_addresses();
+        let mut replies = Vec::new();
 
         // If two nodes claim one range, the first by name wins.
         let mut taken = BTreeSet::new();
@@ -191,11 +212,38 @@ impl NodeTable {
 
                 if matches!(way, RouteKind::Tunnel(_) | RouteKind::WireGuard) {
                     plan.far.extend(&node.addresses);
+
+                    let addresses = node.addresses.intersection(&exclusive);
+                    let of_family = addresses.filter(|ip| Family::of(**ip) == pods.family());
+                    replies.extend(of_family.map(|address| (node, *address, way)));
                 }
                 plan.routes.insert(PodRoute { pods: *pods, way });
             }
         }
+
+        for (node, address, way) in replies {
+            plan.add_reply_route(node, address, way);
+        }
         plan
+    }
+
+    /// The addresses that exactly one node reports, outside all Pod CIDRs. A node writes its own
+    /// status, and must not get another's packets by reporting their address.
+    fn exclusive_addresses(&self) -> BTreeSet<IpAddr> {
+        let mut claims: BTreeMap<IpAddr, usize> = BTreeMap::new();
+        let mut pod_ranges: BTreeMap<IpAddr, Cidr> = BTreeMap::new();
+        for (_, node) in self.iter() {
+            pod_ranges.extend(node.pod_cidrs.iter().map(|pods| (pods.network(), *pods)));
+            for address in &node.addresses {
+                *claims.entry(*address).or_default() += 1;
+            }
+        }
+
+        claims.retain(|address, count| {
+            let nearest = pod_ranges.range(..=*address).next_back();
+            *count == 1 && nearest.is_none_or(|(_, pods)| !pods.contains(*address))
+        });
+        claims.into_keys().collect()
     }
 
     /// A plan with the node's own ranges and addresses, and no routes yet.

@@ -3,7 +3,7 @@
 //! Anyone who can reach a node's tunnel can inject packets with any Pod's source address, which
 //! network policies trust. Only node addresses may therefore send to it, and Pods may not do so
 //! through their node's address. Pod traffic to a tunnelled node itself crosses routers that need
-//! not know Pod addresses, so it is masqueraded.
+//! not know Pod addresses, so it is masqueraded. Replies cannot be, and are marked for the tunnel.
 //!
 //! With encryption, a node accepts packets from remote Pod addresses only on its WireGuard link.
 
@@ -20,6 +20,7 @@ use crate::nft::{
     Bytes, Chain, Element, ElementKey, Hook, Load, Purpose, Rule, Sense, Side, Statement, Value,
     Verdict,
 };
+use crate::policies::GATEWAY_MARK;
 use crate::routes::RoutePlan;
 use crate::rules::Delta;
 use crate::sets::{Role, Set};
@@ -28,6 +29,11 @@ use crate::sets::{Role, Set};
 pub const TUNNEL_PORT: u16 = knarr_network_api_core::reserved_ports::VXLAN;
 /// The priority of chains that run before connection tracking.
 const BEFORE_ALL: i32 = -300;
+/// The priority of chains that run after connection tracking, and before NAT.
+const MANGLE: i32 = -150;
+/// The bit of the packet mark that selects [`RoutePlan::replies`]. It is the gateway's bit, which
+/// has no other use on packets from Pods.
+pub const REPLY_MARK: u32 = GATEWAY_MARK;
 
 /// The whole table of a node with this plan, whose Pods' links begin with `links`, and which has
 /// the link `wireguard` if it encrypts. Without rules `None`.
@@ -82,6 +88,11 @@ fn chains(plan: &RoutePlan, links: &str, wireguard: &str) -> Vec<Chain> {
         chain("nat-postrouting", (Purpose::Nat, Hook::Postrouting, 100), masquerade_rules),
     ];
 
+    if !plan.replies.is_empty() {
+        let base = (Purpose::Filter, Hook::Prerouting, MANGLE);
+        chains.push(chain("mark-replies", base, |family| mark_replies(plan, family)));
+    }
+
     if !plan.encrypted.is_empty() {
         let base = (Purpose::Filter, Hook::Prerouting, BEFORE_ALL);
         chains.push(chain("filter-prerouting", base, |family| decrypted(plan, wireguard, family)));
@@ -92,6 +103,22 @@ fn chains(plan: &RoutePlan, links: &str, wireguard: &str) -> Vec<Chain> {
         chains.push(Chain { name: "filter-prerouting".to_string(), base, rules });
     }
     chains
+}
+
+/// Marks the replies of local Pods to connections from a tunnelled node's own address.
+fn mark_replies(plan: &RoutePlan, family: Family) -> Vec<Rule> {
+    // A connection to a NodePort or a host port did not come through the tunnel.
+    let mut rules = vec![vec![Statement::Translated, Statement::Go(Verdict::Return)]];
+
+    for pods in plan.own_pods.iter().filter(|pods| pods.family() == family) {
+        rules.push(vec![
+            Statement::Reply,
+            Statement::Range(Side::Source, Sense::Is, *pods),
+            member(Role::FarNodes, family, Side::Destination, Sense::Is),
+            Statement::Mark(REPLY_MARK),
+        ]);
+    }
+    rules
 }
 
 /// Drops tunnel packets to an address that the Node does not list. Peers cannot block their Pods'

@@ -9,7 +9,8 @@ use std::fs;
 use bytes::Bytes;
 use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::{
-    Cidr, NodeTable, POD_ROUTERS, PublicKey, WIREGUARD_ENDPOINTS, WIREGUARD_KEY, tunnel_rules,
+    Cidr, NodeTable, POD_ROUTERS, PublicKey, RoutePlan, WIREGUARD_ENDPOINTS, WIREGUARD_KEY,
+    tunnel_rules,
 };
 use knarr_reconcile_core::Change;
 use knarr_test_runner::{golden, test_path};
@@ -134,4 +135,49 @@ fn tunnel_accepts_only_listed_destinations_unless_they_are_translated() {
         let input = tunnel_rules(&plan, "kn1", "kn1wg").unwrap().chains[0].to_string();
         assert_eq!(input.contains("ip daddr != 10.0.0.1"), is_filtered, "{input}");
     }
+}
+
+/// The plan of node `a`, whose link is 10.0.0.0/24.
+fn plan_of(nodes: &[&str]) -> RoutePlan {
+    let mut table = NodeTable::default();
+    for line in nodes {
+        table.apply(&change(line).unwrap()).unwrap();
+    }
+    table.routes("a", &["10.0.0.0/24".parse().unwrap()])
+}
+
+fn replies(plan: &RoutePlan) -> Vec<String> {
+    plan.replies.iter().map(ToString::to_string).collect()
+}
+
+#[test]
+fn replies_to_a_tunnelled_node_use_the_tunnel() {
+    let plan = plan_of(&[
+        "node a 10.0.0.1 10.42.0.0/24",
+        "node b 10.0.0.2 10.42.1.0/24",
+        "node c 192.0.2.3 10.42.2.0/24",
+    ]);
+    assert_eq!(replies(&plan), ["192.0.2.3/32 in packets to 192.0.2.3"]);
+
+    let rules = tunnel_rules(&plan, "kn1", "kn1wg").unwrap();
+    let chain = rules.chains.iter().find(|chain| chain.name == "mark-replies").unwrap();
+    let wanted = "\
+        ipv4 ct status dnat return\n  \
+        meta nfproto ipv4 ct direction reply ip saddr 10.42.0.0/24 ip daddr @far-nodes-4 \
+        meta mark set meta mark | 0x1000\n";
+    assert!(chain.to_string().contains(wanted), "{chain}");
+}
+
+#[test]
+fn node_gets_no_packets_for_an_address_of_another_node_or_a_pod() {
+    let plan = plan_of(&[
+        "node a 10.0.0.1 10.42.0.0/24 A",
+        "node b 10.0.0.2,10.0.0.1,10.0.0.3,10.42.2.7 10.42.1.0/24 B",
+        "node c 10.0.0.3 10.42.2.0/24 C",
+    ]);
+    assert_eq!(replies(&plan), ["10.0.0.2/32 by WireGuard"]);
+
+    let allowed = plan.peers.iter().flatten().flat_map(|peer| &peer.allowed);
+    let allowed: Vec<String> = allowed.map(ToString::to_string).collect();
+    assert_eq!(allowed, ["10.42.1.0/24", "10.0.0.2/32", "10.42.2.0/24"]);
 }

@@ -30,6 +30,7 @@ mod nss;
 mod packet;
 mod path_socket;
 mod probe;
+mod reply_routes;
 mod routes;
 pub mod rtnetlink;
 mod ruleset;

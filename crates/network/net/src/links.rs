@@ -350,7 +350,9 @@ impl Network {
                 protocol != KERNEL_PROTOCOL && matches!(prefix, 32 | 128)
             }
             KernelChange::Neighbour { link } => self.has_peers(link),
-            KernelChange::AddressAdded { .. } | KernelChange::Firewall => false,
+            KernelChange::AddressAdded { .. }
+            | KernelChange::RuleRemoved
+            | KernelChange::Firewall => false,
         }
     }
 }

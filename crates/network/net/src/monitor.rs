@@ -17,8 +17,8 @@ use crate::rtnetlink::{ifa, rtm};
 
 /// `NFNLGRP_NFTABLES`.
 const NFTABLES_GROUPS: [u32; 1] = [7];
-/// `RTNLGRP_…`: links, neighbours, and the addresses, routes and sysctls of both families.
-const ROUTE_GROUPS: [u32; 8] = [1, 3, 5, 7, 9, 11, 24, 25];
+/// `RTNLGRP_…`: links, neighbours, and the addresses, routes, rules and sysctls of both families.
+const ROUTE_GROUPS: [u32; 10] = [1, 3, 5, 7, 8, 9, 11, 19, 24, 25];
 /// One change, such as a link that goes down, comes as a burst of notifications.
 const SETTLE: Duration = Duration::from_millis(250);
 
@@ -122,6 +122,8 @@ pub(crate) enum KernelChange {
         protocol: u8,
         prefix: u8,
     },
+    /// A routing policy rule was removed.
+    RuleRemoved,
     Neighbour {
         link: u32,
     },
@@ -141,6 +143,7 @@ fn route_change(message: &Message<'_>) -> Option<KernelChange> {
         rtm::NEW_ROUTE | rtm::DELETE_ROUTE => {
             KernelChange::Route { protocol: *message.body.get(5)?, prefix: header[1] }
         }
+        rtm::DELETE_RULE => KernelChange::RuleRemoved,
         rtm::NEW_NEIGHBOUR | rtm::DELETE_NEIGHBOUR => {
             let link = u32::from_ne_bytes(*message.body.get(4..)?.first_chunk()?);
             KernelChange::Neighbour { link }

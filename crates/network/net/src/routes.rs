@@ -50,6 +50,7 @@ impl RouteWatch {
         let matters = |change| match change {
             // The kernel removes the IPv4 routes of a link or an address without a notification.
             KernelChange::Link | KernelChange::AddressRemoved => true,
+            KernelChange::RuleRemoved => true,
             // A virtual IP is a deprecated address, and is renewed all the time.
             KernelChange::AddressAdded { deprecated } => !deprecated,
             // Any route but a host route may cover the node's Pod CIDR.
@@ -68,7 +69,7 @@ impl RouteWatch {
 }
 
 /// A route metric derived from the instance's name.
-fn metric(instance: &str) -> u32 {
+pub(crate) fn metric(instance: &str) -> u32 {
     FIRST_METRIC + u32::from_str_radix(instance, 36).unwrap_or(0)
 }
 
@@ -116,6 +117,8 @@ impl Network {
             let is_wanted = |route: &PodRoute| wanted.contains(route);
             changed.removed = self.remove_routes(metric, links, is_wanted).await?;
         }
+
+        self.set_reply_routes(instance, plan, links).await?;
         Ok(changed)
     }
 
@@ -137,7 +140,9 @@ impl Network {
 
         let present = self.pod_routes(metric(instance), links).await?;
         let present: BTreeSet<PodRoute> = present.into_iter().map(|(route, _)| route).collect();
-        Ok(plan.routes.symmetric_difference(&present).copied().collect())
+        let mut drifted = self.drifted_reply_routes(instance, plan, links).await?;
+        drifted.extend(plan.routes.symmetric_difference(&present));
+        Ok(drifted)
     }
 
     /// The Pod CIDRs that the kernel routes through an instance's tunnel.
@@ -279,7 +284,9 @@ impl Network {
         links: Links,
     ) -> Result<Vec<(PodRoute, Route)>, NetError> {
         let ours = self.routes_where(|message| {
-            message.protocol == PROTOCOL && message.priority == Some(metric)
+            message.protocol == PROTOCOL
+                && message.table == MAIN_TABLE
+                && message.priority == Some(metric)
         });
         Ok(ours
             .await?
@@ -321,12 +328,12 @@ impl Network {
 
 /// The indexes of the tunnel links to other nodes.
 #[derive(Clone, Copy)]
-struct Links {
+pub(crate) struct Links {
     tunnel: Option<u32>,
     wireguard: Option<u32>,
 }
 
-fn kernel_route(route: &PodRoute, metric: u32, links: Links) -> Route {
+pub(crate) fn kernel_route(route: &PodRoute, metric: u32, links: Links) -> Route {
     let network = route.pods.network();
     let prefix = route.pods.prefix();
     let base = Route { protocol: PROTOCOL, priority: Some(metric), ..Route::to(network, prefix) };
@@ -346,7 +353,7 @@ fn kernel_route(route: &PodRoute, metric: u32, links: Links) -> Route {
     }
 }
 
-fn pod_route(route: &Route, links: Links) -> Option<PodRoute> {
+pub(crate) fn pod_route(route: &Route, links: Links) -> Option<PodRoute> {
     let way = match (route.tunnel, route.gateway) {
         _ if route.link.is_some() && route.link == links.wireguard => RouteKind::WireGuard,
         (Some(remote), _) => RouteKind::Tunnel(remote),

@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 
 use knarr_api_core::ip::Cidr;
-use knarr_kube_proxy_core::links::{DEFAULT_MTU, LinkSpec};
+use knarr_kube_proxy_core::links::{DEFAULT_MTU, LinkSpec, Sysctl};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{RoutePlan, TUNNEL_PORT, tunnel_rules};
 use knarr_os::sync::lock;
@@ -145,11 +145,15 @@ impl Network {
         plan: &RoutePlan,
     ) -> Result<u32, NetError> {
         let addresses = || plan.own_pods.iter().map(Cidr::network);
+        let mut sysctls = router_sysctls(addresses());
+        // Packets from another node's own address arrive here, but its route is the uplink's.
+        sysctls.insert(Sysctl::LooseReversePath);
+
         let spec = LinkSpec {
             up: true,
             mtu: Some(self.mtu_of(&plan.local_addresses).await?.saturating_sub(overhead)),
             addresses: addresses().map(|address| (address, host_prefix(address))).collect(),
-            sysctls: router_sysctls(addresses()),
+            sysctls,
             ..LinkSpec::default()
         };
 
