@@ -226,6 +226,26 @@ fn check_upgrade_refuses_a_member_whose_group_has_a_later_version() {
     });
 }
 
+#[test]
+fn backup_of_a_member_without_data_fails_and_writes_nothing() {
+    alone(|machine| {
+        let backup = || machine.knarr("backup @a.knarr --data-dir @etcd-0");
+        let is_refused = || backup().failure().contains("holds no cluster data");
+
+        let first = member(machine, 0, FIRST);
+        eventually(PATIENCE, "a member that waits for its group is refused", is_refused);
+        assert!(!machine.path("a.knarr").exists());
+
+        // As with etcd, a snapshot may be empty.
+        let second = member(machine, 1, FIRST);
+        [&first, &second].into_iter().for_each(ready);
+        etcdctl(0, &format!("snapshot save {}", machine.path("snapshot").display()));
+
+        etcdctl(0, "put greeting hello");
+        backup().success();
+    });
+}
+
 /// Sends the request of `etcdctl downgrade`, a command that Debian's etcdctl lacks.
 #[track_caller]
 fn downgrade(action: &str, version: &str, expected: &str) {

@@ -80,7 +80,7 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
     let name = flags.file.display();
     let encryptor = flags.encryption.encryptor()?;
     let is_encrypted = encryptor.is_some();
-    let past = if flags.volumes_only { None } else { Some(history::past(&flags.data_dir)?) };
+    let past = if flags.volumes_only { None } else { Some(open_store(&flags.data_dir)?) };
     let volumes = find_volumes(flags)?;
 
     let write_archive = |out: &mut dyn Write| {
@@ -103,6 +103,19 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
         println!("{name}: {}", summarize(flags, past.as_ref(), volumes.len(), is_encrypted));
     }
     Ok(())
+}
+
+/// Opens the store to back up. A backup of an empty one would displace good backups.
+fn open_store(data: &Path) -> Result<Past, Fatal> {
+    let past = history::past(data)?;
+    if !history::has_keys(&past)? {
+        return Err(Fatal(format!(
+            "the store in {} holds no cluster data, as on a server that has not joined its group \
+             yet: wait until this server is ready, or back up another server",
+            data.display()
+        )));
+    }
+    Ok(past)
 }
 
 fn summarize(

@@ -101,6 +101,12 @@ pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
 
     let files = backup.content.history.drain(..);
     let past = Past::restored(items, files).map_err(|error| failed(file, error))?;
+    // Earlier releases made such backups. In place, one would delete every object.
+    if flags.at.is_none() && !history::has_keys(&past)? {
+        let cause = "it holds no cluster data, as if its server had not joined its group yet";
+        return Err(failed(file, format!("{cause}: use another backup")));
+    }
+
     if flags.check {
         println!(
             "{} is intact: {} files, state at revision {}, history from revision {}; local \

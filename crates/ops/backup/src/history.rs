@@ -37,6 +37,12 @@ pub fn past(data: &Path) -> Result<Past, Error> {
     Past::open(Arc::new(disk)).map_err(|error| unreadable(&error))
 }
 
+/// Whether the newest state has any key. That of a server that has not joined its group has none.
+pub fn has_keys(past: &Past) -> Result<bool, Error> {
+    let first = past.page(&KeyRange::prefix(""), past.newest(), 1, ExpiredRenewals::Skip)?;
+    Ok(!first.kvs.is_empty())
+}
+
 /// The state that a restore goes back to.
 #[derive(Debug)]
 pub struct Selection {
