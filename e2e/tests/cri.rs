@@ -2,8 +2,10 @@
 
 use std::process::Command;
 
-use knarr_e2e::{Containerd, Machine, Outcome, Running, UP, alone};
+use knarr_e2e::{Containerd, Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;
+
+use crate::nodes::sleeper;
 
 fn up(machine: &Machine, containerd: &Containerd) -> Running {
     let endpoint = containerd.endpoint();
@@ -85,6 +87,46 @@ fn pod_lifecycle_works_on_containerd() {
         assert!(up.end(Signal::TERM).success());
         machine.knarr("reset --yes @data @root").success();
         assert_eq!(containerd.ctr("containers ls -q"), "");
+    });
+}
+
+#[test]
+fn runtime_is_not_switched_while_its_pods_run() {
+    alone(|machine| {
+        let containerd = Containerd::start(machine);
+        let external = format!("{UP} --container-runtime-endpoint {}", containerd.endpoint());
+        let container = || machine.value("pod/p", ".status.containerStatuses[0].containerID");
+
+        // The server keeps serving the API while its node cannot start.
+        let assert_refused = |command: &str, previous: &str| {
+            let mut refused = machine.start(command);
+            let error = refused.line("the refusal", |line| line.contains("Pods still run in"));
+            assert!(error.contains(previous) && error.contains("--stop-containers"), "{error}");
+            refused.end(Signal::TERM);
+        };
+
+        let mut up = machine.up();
+        machine.import("busybox");
+        machine.apply(&sleeper("p", "node-1"));
+        machine.wait("pod/p", "condition=Ready");
+        up.end(Signal::TERM);
+
+        assert_refused(&external, "the built-in runtime");
+        assert_eq!(machine.shims(), 1);
+        assert_eq!(containerd.ctr("containers ls -q"), "");
+
+        machine.knarr("down --stop-containers @data @root").success();
+        let mut up = self::up(machine, &containerd);
+        eventually(PATIENCE, "containerd runs the Pod", || container().starts_with("containerd:"));
+        up.end(Signal::TERM);
+
+        assert_refused(UP, &containerd.endpoint());
+        machine.knarr("down --stop-containers @data @root").success();
+        let _up = machine.up();
+        eventually(PATIENCE, "the built-in runtime runs the Pod", || {
+            let id = container();
+            !id.is_empty() && !id.starts_with("containerd:")
+        });
     });
 }
 

@@ -67,7 +67,8 @@ pub(crate) struct AgentFlags {
 pub(crate) async fn run(flags: AgentFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     preflight::require_root()?;
     let is_embedded = flags.node.has_embedded_runtime();
-    preflight::preflight(&flags.node.paths(), is_embedded, &flags.cluster_cidr).await?;
+    let endpoint = flags.node.container_runtime_endpoint.as_deref();
+    preflight::preflight(&flags.node.paths(), endpoint, &flags.cluster_cidr).await?;
     let shutdown = if flags.end_with_stdin { or_end_of_stdin(shutdown) } else { shutdown };
     let (shutdown, stop_pods) = node_shutdown::after_pods(shutdown, is_embedded);
     let server = flags.server.clone();

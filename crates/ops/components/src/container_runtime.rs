@@ -3,6 +3,7 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -10,10 +11,12 @@ use async_trait::async_trait;
 use knarr_config::container_runtime::{Endpoints, RuntimeConfig, cni_config};
 use knarr_cri::{CgroupManager, RemoteConfig, RemoteRuntime};
 use knarr_images::{PeerBody, Peers};
+use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kubelet::{Cri, ImagePeers};
 use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
+use knarr_process::parse::read_optional;
 use knarr_process::process::ShutdownSignal;
 use knarr_process::state_file;
 use tracing::warn;
@@ -67,6 +70,7 @@ impl ContainerRuntime {
                 // An external runtime would load the built-in network's CNI configuration as its
                 // own.
                 knarr_cni::unpublish(&cni_config(&paths).state_dir)?;
+                remove_host_ports(&paths);
                 let runtime = Arc::new(connect(endpoints, &paths, cgroups).await?);
                 Ok((Cri { runtime: runtime.clone(), images: runtime.clone() }, runtime.cgroups()))
             }
@@ -98,17 +102,74 @@ fn serve(socket: PathBuf, cri: &Cri, shutdown: ShutdownSignal) -> impl Future<Ou
     }
 }
 
+/// Fails if the node's Pods still run in another runtime than the one at `endpoint`, which is
+/// `None` for the embedded one. The new runtime would start them again, and reuse their addresses.
+///
+/// The Pods' cgroups decide, because containers outlive a runtime that no longer answers.
+pub(crate) fn refuse_switch(paths: &NodePaths, endpoint: Option<&str>) -> Result<(), Fatal> {
+    let Some(previous) = replaced_runtime(paths, endpoint)? else { return Ok(()) };
+
+    let cgroups = knarr_sandbox::Hierarchies::detect()?;
+    let root = format!("/knarr-{}/kubepods", paths.instance);
+    let slice = knarr_oci_core::slice::path(&root);
+    if cgroups.processes(&root).is_empty() && cgroups.processes(&slice).is_empty() {
+        return Ok(());
+    }
+
+    Err(Fatal(format!(
+        "cannot change the container runtime while this node's Pods still run in {previous}: stop \
+         them with `knarr down --stop-containers` or a reboot, or restore the previous setting of \
+         --container-runtime-endpoint"
+    )))
+}
+
+/// The name of the runtime that the node used last, unless that is the one at `endpoint`.
+fn replaced_runtime(paths: &NodePaths, endpoint: Option<&str>) -> Result<Option<String>, Fatal> {
+    let Some(recorded) = read_optional(&endpoint_file(paths))? else {
+        let is_replaced = endpoint.is_some() && has_used_embedded(paths);
+        return Ok(is_replaced.then(|| "the built-in runtime".to_owned()));
+    };
+
+    // If the recorded socket is dead, the same runtime may have moved to the new one.
+    let previous = socket_path(&recorded);
+    let is_replaced = endpoint.is_none_or(|endpoint| {
+        socket_path(endpoint) != previous && UnixStream::connect(&previous).is_ok()
+    });
+    Ok(is_replaced.then(|| format!("the runtime at {recorded}")))
+}
+
+fn has_used_embedded(paths: &NodePaths) -> bool {
+    paths.state.join("runtime").exists() || paths.state.join("images").exists()
+}
+
+/// Removes the embedded runtime's `hostPort` rules, which would shadow an external runtime's.
+fn remove_host_ports(paths: &NodePaths) {
+    if !has_used_embedded(paths) {
+        return;
+    }
+
+    let table = knarr_net::Table::open(&paths.instance, TableKind::HostPorts);
+    if let Err(error) = table.and_then(|mut table| table.remove()) {
+        warn!(%error, "failed to remove the host ports of the built-in runtime");
+    }
+}
+
+/// An endpoint's socket, without symbolic links if it exists.
+fn socket_path(endpoint: &str) -> PathBuf {
+    let socket = Path::new(endpoint.strip_prefix("unix://").unwrap_or(endpoint));
+    fs::canonicalize(socket).unwrap_or_else(|_| socket.to_owned())
+}
+
 /// Keeps a second kubelet from an external runtime until this process ends. Each would remove the
 /// other's Pods as orphans.
 fn lock_runtime(endpoint: &str) -> Result<(), Fatal> {
     static LOCK: Mutex<Option<File>> = Mutex::new(None);
 
-    let socket = Path::new(endpoint.strip_prefix("unix://").unwrap_or(endpoint));
+    let socket = socket_path(endpoint);
     if !socket.is_absolute() {
         // Connecting reports the error.
         return Ok(());
     }
-    let socket = fs::canonicalize(socket).unwrap_or_else(|_| socket.to_owned());
     let path = socket.with_added_extension("knarr-lock");
 
     // A node that starts again in this process holds the lock already.
@@ -155,7 +216,7 @@ async fn connect(
     })
 }
 
-/// The file that records the external runtime's endpoint, for `down` and `reset`.
+/// The file that records the external runtime's endpoint, for `down`, `reset` and the next start.
 fn endpoint_file(paths: &NodePaths) -> PathBuf {
     paths.state.join("container-runtime-endpoint")
 }
@@ -177,6 +238,28 @@ pub async fn remove_pods(paths: &NodePaths) -> Result<(), Fatal> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_another_runtime_counts_as_a_replacement() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = NodePaths::new(dir.path());
+        let socket = dir.path().join("cri.sock").display().to_string();
+        let is_replaced_by =
+            |endpoint: Option<&str>| replaced_runtime(&paths, endpoint).unwrap().is_some();
+        assert!(!is_replaced_by(Some(&socket)), "a new node has no previous runtime");
+
+        fs::create_dir_all(paths.state.join("runtime")).unwrap();
+        assert!(!is_replaced_by(None));
+        assert!(is_replaced_by(Some(&socket)));
+
+        fs::write(endpoint_file(&paths), format!("unix://{socket}")).unwrap();
+        assert!(is_replaced_by(None));
+        assert!(!is_replaced_by(Some("/moved.sock")));
+
+        let _runtime = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        assert!(!is_replaced_by(Some(&socket)));
+        assert!(is_replaced_by(Some("/other.sock")));
+    }
 
     #[test]
     fn second_node_is_refused_the_runtime_under_any_of_its_names() {

@@ -8,6 +8,7 @@ use knarr_process::sd_notify;
 use tracing::warn;
 
 use crate::cluster_info::ClusterInfo;
+use crate::container_runtime::refuse_switch;
 
 /// Refuses a user other than root.
 pub fn require_root() -> Result<(), Fatal> {
@@ -17,9 +18,15 @@ pub fn require_root() -> Result<(), Fatal> {
 }
 
 /// Logs warnings and fails on errors. Ports are reported by the listeners, and the firewall by the
-/// running node.
-pub async fn preflight(paths: &NodePaths, is_embedded: bool, pods: &[Cidr]) -> Result<(), Fatal> {
-    let findings = node(paths, is_embedded, pods).await;
+/// running node. `endpoint` is that of an external container runtime.
+pub async fn preflight(
+    paths: &NodePaths,
+    endpoint: Option<&str>,
+    pods: &[Cidr],
+) -> Result<(), Fatal> {
+    refuse_switch(paths, endpoint)?;
+
+    let findings = node(paths, endpoint.is_none(), pods).await;
     findings.iter().for_each(log);
     let errors = findings.iter().filter(|finding| finding.severity == Severity::Error);
     let errors: Vec<_> = errors.map(|it| format!("{}: {}", it.check, it.message)).collect();

@@ -63,8 +63,8 @@ pub fn name(flags: &UpFlags) -> Result<String, Fatal> {
 
 /// Checks that this machine can run the node.
 pub async fn preflight(flags: &UpFlags) -> Result<(), Fatal> {
-    let is_embedded = flags.node.has_embedded_runtime();
-    preflight::preflight(&flags.node.paths(), is_embedded, &flags.server.cluster_cidr).await
+    let endpoint = flags.node.container_runtime_endpoint.as_deref();
+    preflight::preflight(&flags.node.paths(), endpoint, &flags.server.cluster_cidr).await
 }
 
 impl FirstNode<'_> {
