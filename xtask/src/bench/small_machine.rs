@@ -142,7 +142,7 @@ impl Drop for LimitedCgroup {
     }
 }
 
-/// The machine's count. cgroup v1 counts only in the victim's cgroup, which goes with its container.
+/// The machine's count. cgroup v1 counts only in the victim's cgroup, which may be gone.
 fn oom_kills() -> Outcome<u64> {
     let counters = fs::read_to_string("/proc/vmstat")?;
     let count = counters.lines().find_map(|line| line.strip_prefix("oom_kill "));
