@@ -217,7 +217,7 @@ impl<'a> Round<'a> {
         api.send_as("text/plain", "GET", &format!("{pods}/{pod}/log"), "")?;
 
         let command = "command=/usr/sbin/nginx&command=-v";
-        let status = api.exec(&format!("{pods}/{pod}/exec?{command}&stderr=true"))?;
+        let status = api.exec(&format!("{pods}/{pod}/exec?{command}&stdout=true&stderr=true"))?;
         (status["status"] == "Success").then_some(()).ok_or(format!("exec: {status}").into())
     }
 
