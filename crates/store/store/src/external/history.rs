@@ -118,15 +118,26 @@ impl History {
         upto: Revision,
         newest: Revision,
     ) -> Result<EventBatch, StoreError> {
-        let (reply, result) = oneshot::channel();
+        let (mut reply, result) = oneshot::channel();
         let after = after.max(FIRST_REVISION);
 
         // In its own task: a watch that its client stalls must not hold a permit or a replay.
         tokio::spawn(async move {
+            // Without a permit, so that a replay does not delay the watches that need none.
+            if self.needs_replay(after, newest) {
+                let _turn = tokio::select! {
+                    turn = self.replaying.lock() => turn,
+                    () = reply.closed() => return,
+                };
+                if let Err(error) = self.extend_back_to(after).await {
+                    let _ = reply.send(Err(error));
+                    return;
+                }
+            }
+
             let _permit = self.readers.acquire().await;
             if !reply.is_closed() {
-                let batch = self.read(&range, after, upto, newest).await;
-                let _ = reply.send(batch);
+                let _ = reply.send(self.read(&range, after, upto.min(newest)).await);
             }
         });
         result.await.map_err(|_| StoreError::Closed)?
@@ -137,13 +148,11 @@ impl History {
         range: &KeyRange,
         after: Revision,
         upto: Revision,
-        newest: Revision,
     ) -> Result<EventBatch, StoreError> {
         // The mirror does not notice a compaction that ends before its own history.
         fresh::ask(&self.link, after).await?;
-        self.extend_back_to(after, newest).await?;
 
-        let selected = lock(&self.index).select(range, after, upto.min(newest));
+        let selected = lock(&self.index).select(range, after, upto);
         let (changes, next) = selected.ok_or_else(|| compacted(after))?;
 
         let mut reads = Vec::new();
@@ -154,18 +163,20 @@ impl History {
         Ok(EventBatch { events: chunks.concat(), next })
     }
 
-    /// Extends the index back to a revision, unless that is too old.
-    async fn extend_back_to(&self, after: Revision, newest: Revision) -> Result<(), StoreError> {
-        let is_needed = lock(&self.index).gap_end(after).is_some();
-        if !is_needed || newest.0.saturating_sub(after.0) > REPLAY_SPAN {
-            return Ok(());
-        }
+    /// Whether a revision is before the index, and recent enough to extend the index to it.
+    fn needs_replay(&self, after: Revision, newest: Revision) -> bool {
+        let is_recent = newest.0.saturating_sub(after.0) <= REPLAY_SPAN;
+        is_recent && lock(&self.index).gap_end(after).is_some()
+    }
 
-        let _turn = self.replaying.lock().await;
+    /// Extends the index back to a revision. The caller holds `replaying`.
+    async fn extend_back_to(&self, after: Revision) -> Result<(), StoreError> {
         // Another watch may have extended it meanwhile.
         let end = lock(&self.index).gap_end(after);
         let Some(end) = end else { return Ok(()) };
 
+        // A compacted revision needs no replay.
+        fresh::ask(&self.link, after).await?;
         let changes = self.replay(after, end).await?;
         // Older versions of etcd silently omit a deletion at the revision of a compaction.
         fresh::ask(&self.link, after).await?;

@@ -181,7 +181,8 @@ impl External {
                 let oldest = read_lock(&self.keyspace).oldest_readable().next();
                 WatchError::Compacted(Compacted { oldest })
             }
-            StoreError::Closed => WatchError::Closed,
+            // The client resumes its watch. A list would only add to the load of a failing etcd.
+            StoreError::Closed | StoreError::Unreachable(_) => WatchError::Closed,
             error => {
                 WatchError::Past(PastError::Io { file: "etcd".into(), why: error.to_string() })
             }
