@@ -68,7 +68,7 @@ impl fmt::Display for PodRoute {
 pub struct RoutePlan {
     /// The complete set of desired routes.
     pub routes: BTreeSet<PodRoute>,
-    /// Host routes to the addresses of tunnelled nodes, only for replies of the node's own Pods.
+    /// Host routes to the first InternalIPs of tunnelled nodes, only for replies of local Pods.
     pub replies: BTreeSet<PodRoute>,
     /// The node's own Pods.
     pub own_pods: Vec<Cidr>,
@@ -213,9 +213,10 @@ impl NodeTable {
                 if matches!(way, RouteKind::Tunnel(_) | RouteKind::WireGuard) {
                     plan.far.extend(&node.addresses);
 
-                    let addresses = node.addresses.intersection(&exclusive);
-                    let of_family = addresses.filter(|ip| Family::of(**ip) == pods.family());
-                    replies.extend(of_family.map(|address| (node, *address, way)));
+                    // Only one address, because a node may report any number of them.
+                    let address = node.internal.iter().find(|ip| Family::of(**ip) == pods.family());
+                    let address = address.filter(|address| exclusive.contains(address));
+                    replies.extend(address.map(|address| (node, *address, way)));
                 }
                 plan.routes.insert(PodRoute { pods: *pods, way });
             }

@@ -57,7 +57,7 @@ pub struct Peer {
     pub key: PublicKey,
     /// The peer's address.
     pub endpoint: IpAddr,
-    /// Its Pod CIDRs and own addresses: the only sources accepted from it (allowed IPs).
+    /// Its Pod CIDRs and first InternalIPs: the only sources accepted from it (allowed IPs).
     pub allowed: Vec<Cidr>,
     /// Whether NAT lies between the nodes. Each then sends keepalives, and answers to the address
     /// and port that the other's packets come from, which may differ from `endpoint`.

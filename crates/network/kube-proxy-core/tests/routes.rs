@@ -169,15 +169,16 @@ fn replies_to_a_tunnelled_node_use_the_tunnel() {
 }
 
 #[test]
-fn node_gets_no_packets_for_an_address_of_another_node_or_a_pod() {
+fn node_gets_replies_only_for_its_first_address_if_no_other_node_or_pod_has_it() {
     let plan = plan_of(&[
         "node a 10.0.0.1 10.42.0.0/24 A",
-        "node b 10.0.0.2,10.0.0.1,10.0.0.3,10.42.2.7 10.42.1.0/24 B",
+        "node b 10.0.0.2,10.0.0.3,192.0.2.9 10.42.1.0/24 B",
         "node c 10.0.0.3 10.42.2.0/24 C",
+        "node d 10.42.2.7 10.42.3.0/24 D",
     ]);
     assert_eq!(replies(&plan), ["10.0.0.2/32 by WireGuard"]);
 
     let allowed = plan.peers.iter().flatten().flat_map(|peer| &peer.allowed);
     let allowed: Vec<String> = allowed.map(ToString::to_string).collect();
-    assert_eq!(allowed, ["10.42.1.0/24", "10.0.0.2/32", "10.42.2.0/24"]);
+    assert_eq!(allowed, ["10.42.1.0/24", "10.0.0.2/32", "10.42.2.0/24", "10.42.3.0/24"]);
 }
