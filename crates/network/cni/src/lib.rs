@@ -25,7 +25,7 @@ use knarr_json_core::Value;
 use knarr_os::sync::lock;
 
 use published::Published;
-pub use published::unpublish;
+pub use published::{hand_over, unpublish};
 use records::Records;
 use selection::Selection;
 

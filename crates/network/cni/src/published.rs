@@ -125,7 +125,19 @@ impl Published<'_> {
 /// # Errors
 /// [`CniError::Record`].
 pub fn unpublish(state_dir: &Path) -> Result<(), CniError> {
-    let Some((conf_dir, created)) = read_record(state_dir)? else { return Ok(()) };
+    read_record(state_dir)?.map_or(Ok(()), |record| remove(state_dir, record))
+}
+
+/// Like [`unpublish`], but leaves the directories to an external runtime. containerd exits if its
+/// configuration directory is removed.
+///
+/// # Errors
+/// [`CniError::Record`].
+pub fn hand_over(state_dir: &Path) -> Result<(), CniError> {
+    read_record(state_dir)?.map_or(Ok(()), |(conf_dir, _)| remove(state_dir, (conf_dir, 0)))
+}
+
+fn remove(state_dir: &Path, (conf_dir, created): Record) -> Result<(), CniError> {
     let published = Published { conf_dir: &conf_dir, state_dir };
     let file = published.file();
 

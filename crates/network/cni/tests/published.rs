@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use knarr_cni::{Cni, CniError, Config, PATIENCE, unpublish};
+use knarr_cni::{Cni, CniError, Config, PATIENCE, hand_over, unpublish};
 use knarr_json_core::{Value, json};
 
 const FILE: &str = "80-knarr.conflist";
@@ -102,6 +102,20 @@ fn disabled_built_in_network_waits_despite_its_files() {
     assert_eq!(node.files(), ["02-istio-cni.conflist", "80-knarr.conflist.disabled"]);
     node.reset();
     assert_eq!(node.files(), ["02-istio-cni.conflist"]);
+}
+
+#[test]
+fn created_directory_stays_for_an_external_runtime() {
+    let node = Node::new();
+    let conf_dir = node.path("created");
+    let cni = Cni::open(Config { conf_dir: conf_dir.clone(), ..node.config() }).unwrap();
+    cni.publish().unwrap();
+    assert!(conf_dir.join(FILE).exists());
+
+    hand_over(&node.config().state_dir).unwrap();
+    node.reset();
+
+    assert_eq!(fs::read_dir(conf_dir).unwrap().count(), 0);
 }
 
 #[test]

@@ -69,7 +69,7 @@ impl ContainerRuntime {
                 record_endpoints(&paths, &endpoints)?;
                 // An external runtime would load the built-in network's CNI configuration as its
                 // own.
-                knarr_cni::unpublish(&cni_config(&paths).state_dir)?;
+                knarr_cni::hand_over(&cni_config(&paths).state_dir)?;
                 remove_host_ports(&paths);
                 let runtime = Arc::new(connect(endpoints, &paths, cgroups).await?);
                 Ok((Cri { runtime: runtime.clone(), images: runtime.clone() }, runtime.cgroups()))
