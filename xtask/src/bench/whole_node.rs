@@ -158,10 +158,8 @@ fn node_commands(
     let kubeconfig = kubeconfig.display();
     let corefile =
         format!(".:53 {{\nkubernetes cluster.local {{\nkubeconfig {kubeconfig}\n}}\ncache\n}}\n");
-    let kubelet_flags = format!(
-        "--kubeconfig={kubeconfig} --hostname-override=bench --node-ip=192.0.2.1 \
-         --root-dir=kubelet-root --cert-dir=kubelet-pki --config"
-    );
+    let kubelet_flags =
+        format!("--kubeconfig={kubeconfig} --hostname-override=bench --node-ip=192.0.2.1 --config");
 
     let mut commands = Vec::new();
     for (name, flags, config) in [
@@ -171,7 +169,7 @@ fn node_commands(
     ] {
         fs::write(dir.join(name), config)?;
         let mut command = Command::new(upstream::program(name)?);
-        command.args(flags.split(' ')).arg(dir.join(name)).current_dir(dir);
+        command.args(flags.split(' ')).arg(dir.join(name));
         commands.push((name, command));
     }
     Ok(commands)

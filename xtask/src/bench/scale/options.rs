@@ -75,6 +75,10 @@ impl Options {
         if self.has(Phase::Services) && (self.mode() != "full" || self.pods_per_node == 0) {
             return Err("the services phase needs --mode full, and Pods".into());
         }
+        if self.is_upstream && self.mode() != "light" {
+            let cause = "upstream's Node authorizer refuses the watches of full nodes";
+            return Err(format!("--upstream needs --mode light: {cause}").into());
+        }
         if self.has(Phase::Zone) && self.nodes.contains(&1) {
             return Err("the zone phase needs at least two nodes".into());
         }
