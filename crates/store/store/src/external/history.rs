@@ -32,9 +32,9 @@ use crate::external::{Link, fresh};
 
 /// The maximum memory of the index, enough for about 150,000 changes.
 const INDEX_BYTES: usize = 16 << 20;
-/// How many revisions before the newest a replay may start. etcd reads all of them into memory.
+/// The maximum number of revisions in a replay. etcd reads all of them into memory.
 const REPLAY_SPAN: u64 = 50_000;
-/// How many watches read from etcd at a time.
+/// The maximum number of watches that read from etcd at a time.
 const READERS: usize = 32;
 /// The size of a batch's new values. A single revision may exceed it.
 const BATCH_BYTES: usize = 1 << 20;

@@ -92,3 +92,74 @@ async fn watch_from_before_a_compaction_fails_even_if_it_is_indexed() {
     }
     assert_eq!(drain(late.watch(KeyRange::single("a"), compacted)).await.len(), 1);
 }
+
+/// Writes three versions of the key `a`, whose replay takes seconds through a narrow proxy. Returns
+/// the revision before them, and theirs.
+async fn write_large_history(store: &Store) -> (Revision, Vec<Revision>) {
+    let start = store.txn(put("a", "first")).await.unwrap().revision;
+
+    let large = "x".repeat(400_000);
+    let mut written = Vec::new();
+    for value in [large.as_str(), large.as_str(), "last"] {
+        written.push(store.txn(put("a", value)).await.unwrap().revision);
+    }
+    (start, written)
+}
+
+fn revisions_of(events: &[Event]) -> Vec<Revision> {
+    events.iter().map(|event| event.revision).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_replay_skips_no_event() {
+    let etcd = Etcd::of(1).await;
+    let early = store(etcd.endpoints()).await;
+    let (start, written) = write_large_history(&early).await;
+    let proxy = Road::to(etcd.endpoint()).await;
+    let late = store(vec![proxy.endpoint.clone()]).await;
+
+    proxy.narrow();
+    let mut watch = late.watch(KeyRange::single("a"), start);
+    let interrupt = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        proxy.cut();
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        proxy.open();
+    };
+    let (outcome, ()) = tokio::join!(watch.try_next(), interrupt);
+
+    match outcome {
+        Err(_) => assert_eq!(watch.progress(), start),
+        // On a busy machine, the replay may begin after the interruption.
+        Ok(batch) => assert_eq!(revisions_of(&batch.expect("the changes").events), written),
+    }
+
+    late.fresh().await.unwrap();
+    let retried = drain(late.watch(KeyRange::single("a"), start)).await;
+    assert_eq!(revisions_of(&retried), written);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn compaction_during_a_replay_fails_the_watch() {
+    let etcd = Etcd::of(1).await;
+    let early = store(etcd.endpoints()).await;
+    let (start, written) = write_large_history(&early).await;
+    let proxy = Road::to(etcd.endpoint()).await;
+    let late = store(vec![proxy.endpoint.clone()]).await;
+
+    proxy.narrow();
+    let mut watch = late.watch(KeyRange::single("a"), start);
+    let compact = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        early.compact(written[1]).await.unwrap();
+        proxy.open();
+    };
+    let (outcome, ()) = tokio::join!(watch.try_next(), compact);
+
+    let error = outcome.err();
+    assert!(matches!(error, Some(WatchError::Compacted(_))), "{error:?}");
+    assert_eq!(watch.progress(), start);
+
+    let remaining = drain(late.watch(KeyRange::single("a"), written[1])).await;
+    assert_eq!(revisions_of(&remaining), [written[2]]);
+}
