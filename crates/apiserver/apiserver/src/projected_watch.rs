@@ -29,7 +29,7 @@ const MAX_BYTES: usize = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 const PAGE: usize = 64;
 /// Maximum backfill, in revisions.
 const BACKFILL_SPAN: u64 = 500_000;
-/// Revisions per backfill step. Live events are dispatched between steps.
+/// Revisions per backfill step. Each step releases the watches that it has reached.
 const BACKFILL_STEP: u64 = if cfg!(test) { 50 } else { 10_000 };
 /// The most versions of one Node whose projections are cached.
 const MAX_VERSIONS: usize = 8;
@@ -45,6 +45,9 @@ pub(crate) struct Projections {
     dispatcher: Mutex<Weak<Dispatcher>>,
     #[cfg(test)]
     computed: std::sync::atomic::AtomicUsize,
+    /// Stalls a backfill while it is locked, like a slow store.
+    #[cfg(test)]
+    backfill_gate: tokio::sync::Mutex<()>,
 }
 
 impl Projections {
@@ -192,25 +195,24 @@ async fn dispatch(
     server: Arc<Server>,
     range: KeyRange,
     log: watch::Sender<Log>,
-    mut wanted: watch::Receiver<Revision>,
+    wanted: watch::Receiver<Revision>,
 ) {
+    // Concurrently, because a backfill may wait seconds for an external etcd.
+    tokio::select! {
+        () = follow_store(&server, &range, &log) => {}
+        () = serve_backfills(&server, &range, &log, wanted) => {}
+    }
+}
+
+/// Appends live events to the log, until the store's watch ends.
+async fn follow_store(server: &Server, range: &KeyRange, log: &watch::Sender<Log>) {
     let projections = &server.event_cache.projections;
     let mut watch = server.store().watch(range.clone(), log.borrow().position);
 
     loop {
-        let start = *wanted.borrow_and_update();
-        let needs_backfill = !log.borrow().is_truncated && start < log.borrow().start;
-        let next = tokio::select! {
-            next = tokio::time::timeout(PROGRESS_INTERVAL, watch.next()) => next,
-            Ok(()) = wanted.changed() => continue,
-            () = std::future::ready(()), if needs_backfill => {
-                backfill(&server, &range, &log, start).await;
-                continue;
-            }
-        };
-
+        let next = tokio::time::timeout(PROGRESS_INTERVAL, watch.next()).await;
         let events = match next {
-            Ok(Ok(batch)) => projections.project_events(&server, batch.events),
+            Ok(Ok(batch)) => projections.project_events(server, batch.events),
             // Clients resume their watches, and then get the error that applies to each.
             Ok(Err(_)) => return,
             Err(_idle) => Vec::new(),
@@ -224,10 +226,32 @@ async fn dispatch(
     }
 }
 
+/// Extends the log backwards whenever a watch asks for an earlier start.
+async fn serve_backfills(
+    server: &Server,
+    range: &KeyRange,
+    log: &watch::Sender<Log>,
+    mut wanted: watch::Receiver<Revision>,
+) {
+    loop {
+        let start = *wanted.borrow_and_update();
+        let needs_backfill = !log.borrow().is_truncated && start < log.borrow().start;
+
+        if needs_backfill {
+            backfill(server, range, log, start).await;
+        } else if wanted.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
 /// Extends the log by one step towards `wanted`, or marks it truncated. Either wakes the watches.
 async fn backfill(server: &Server, range: &KeyRange, log: &watch::Sender<Log>, wanted: Revision) {
     let end = log.borrow().start;
     let start = wanted.max(Revision(end.0.saturating_sub(BACKFILL_STEP)));
+
+    #[cfg(test)]
+    drop(server.event_cache.projections.backfill_gate.lock().await);
 
     let mut cursor = start;
     let mut events = Vec::new();
@@ -238,7 +262,8 @@ async fn backfill(server: &Server, range: &KeyRange, log: &watch::Sender<Log>, w
         tokio::task::yield_now().await;
     }
 
-    log.send_modify(|log| match cursor < end {
+    // If live events have truncated the log meanwhile, it no longer begins at `end`.
+    log.send_modify(|log| match cursor < end || log.is_truncated {
         true => log.is_truncated = true,
         false => log.prepend(events, start),
     });

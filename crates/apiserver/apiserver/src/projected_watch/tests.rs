@@ -276,6 +276,39 @@ async fn stale_watch_does_not_prevent_backfill_for_a_recent_one() {
 }
 
 #[tokio::test]
+async fn stalled_backfill_delays_no_live_event_and_leaves_no_gap() {
+    let server = start().await;
+    let before = server.store().durable();
+    let missed = set_status(&server, "addresses", addresses(2)).await;
+    let from = format!("resourceVersion={}&{EVERY_VERSION}", missed.0);
+    let mut live = watch(&server, &from).await;
+    let mut revisions = vec![set_status(&server, "addresses", addresses(3)).await];
+    assert_eq!(next(&mut live).await.1, revisions[0]);
+
+    let projections = &server.event_cache.projections;
+    let dispatcher = lock(&projections.dispatcher).upgrade().unwrap();
+    let gate = projections.backfill_gate.lock().await;
+    dispatcher.wanted.send_replace(before);
+
+    // These events overflow the log.
+    for last in 4..MAX_EVENTS + 10 {
+        let revision = set_status(&server, "addresses", addresses(last)).await;
+        assert_eq!(next(&mut live).await.1, revision);
+        revisions.push(revision);
+    }
+
+    let mut log = dispatcher.log.clone();
+    log.mark_unchanged();
+    drop(gate);
+    log.changed().await.unwrap();
+
+    let mut resumed = watch(&server, &from).await;
+    for revision in revisions {
+        assert_eq!(next(&mut resumed).await.1, revision);
+    }
+}
+
+#[tokio::test]
 async fn large_projections_are_limited_by_size_and_still_delivered() {
     const LARGE: usize = 100_000;
     let server = start().await;
