@@ -369,6 +369,8 @@ fn remove_empty_parents(dir: &Path, root: &Path) {
 
 #[cfg(test)]
 mod tests {
+    use rustix::fs::inotify;
+
     use super::*;
 
     #[test]
@@ -441,5 +443,19 @@ mod tests {
 
         assert!(result.is_err() && marker.exists());
         assert!(remove_state(dir.path()).is_ok() && !dir.path().exists());
+    }
+
+    #[test]
+    fn watched_cni_directory_is_emptied_and_kept() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let node = NodePaths::new(dir.path());
+        let cni = knarr_cni::Cni::open(cni_config(&node)).expect("opened");
+        cni.publish().expect("published");
+
+        let watcher = inotify::init(inotify::CreateFlags::CLOEXEC).expect("an inotify instance");
+        inotify::add_watch(&watcher, &node.cni, inotify::WatchFlags::DELETE_SELF).expect("a watch");
+        knarr_cni::unpublish(&cni_config(&node).state_dir).expect("unpublished");
+
+        assert_eq!(fs::read_dir(&node.cni).expect("the directory").count(), 0);
     }
 }

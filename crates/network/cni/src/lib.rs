@@ -10,6 +10,7 @@ mod program;
 mod published;
 mod records;
 mod selection;
+mod watchers;
 
 use std::fs;
 use std::io;

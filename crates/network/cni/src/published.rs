@@ -15,6 +15,7 @@ use tracing::info;
 
 use crate::CniError;
 use crate::selection::read;
+use crate::watchers::is_watched;
 
 /// The built-in network's file in a configuration directory.
 pub(crate) struct Published<'a> {
@@ -120,7 +121,7 @@ impl Published<'_> {
 }
 
 /// Removes the built-in network's file, and the directories that were created for it if they are
-/// empty. `state_dir` is [`crate::Config::state_dir`].
+/// empty and no process watches them. `state_dir` is [`crate::Config::state_dir`].
 ///
 /// # Errors
 /// [`CniError::Record`].
@@ -146,9 +147,13 @@ fn remove(state_dir: &Path, (conf_dir, created): Record) -> Result<(), CniError>
             fs::remove_file(&file).map_err(at(&file))?;
         }
     }
-    for dir in conf_dir.ancestors().take(created) {
-        // Another program may have files there by now.
-        let _ = fs::remove_dir(dir);
+
+    // containerd exits if its configuration directory is removed.
+    if created > 0 && !is_watched(&conf_dir) {
+        for dir in conf_dir.ancestors().take(created) {
+            // Another program may have files there by now.
+            let _ = fs::remove_dir(dir);
+        }
     }
 
     let path = record_path(state_dir);
