@@ -48,14 +48,21 @@ pub fn has_keys(past: &Past) -> Result<bool, Error> {
 pub struct Selection {
     /// The complete state, as items for a new store.
     pub items: Vec<Item>,
-    /// Lines, each with its line break, that name the revision and its time.
+    /// Lines, each with its line break, that name the revision and its time, or warn.
     pub description: String,
 }
 
 impl Selection {
-    /// The state at the time of a backup.
+    /// The state at the time of a backup, with a warning if it has no keys.
     pub fn latest(items: Vec<Item>) -> Self {
-        Self { items, description: String::new() }
+        let is_key = |item: &Item| matches!(item, Item::Base(_) | Item::Change { .. });
+
+        let mut description = String::new();
+        if !items.iter().any(is_key) {
+            description += "WARNING: the backup holds no cluster data, as if its server had not \
+                            joined its group yet. The restored cluster will be empty.\n";
+        }
+        Self { items, description }
     }
 }
 
@@ -414,5 +421,16 @@ mod tests {
 
         let line = "--at 2 selects revision 2, written at 1970-01-01T00:00:00Z.\n";
         assert_eq!(select(&past, "2").unwrap().description, line);
+    }
+
+    #[test]
+    fn restore_of_a_backup_without_keys_is_flagged() {
+        let revision = Revision(1);
+        let meta = Item::Meta(Meta { index: 0, revision, compacted: revision, floor: revision });
+        let empty = Selection::latest(vec![meta.clone()]);
+        assert!(empty.description.contains("holds no cluster data"));
+
+        let change = Item::Change { revision: revision.next(), key: "a".into(), new: None };
+        assert_eq!(Selection::latest(vec![meta, change]).description, "");
     }
 }
