@@ -270,7 +270,7 @@ impl Upgrade<'_> {
 
         installation.keep_previous(&record)?;
         let untouched = services.without_restart();
-        self.finish(record, Some(untouched)).await
+        self.finish(record, to, Some(untouched)).await
     }
 
     /// Keeps the first attempt's backups and previous files: the new version may have run since.
@@ -304,12 +304,17 @@ impl Upgrade<'_> {
 
         record.is_rollback_refused = false;
         self.installation.write_record(&record)?;
-        self.finish(record, None).await
+        self.finish(record, &package.build, None).await
     }
 
     /// `untouched` stands for the services until the first restart: a rollback that early need
     /// not stop them.
-    async fn finish(self, record: Record, untouched: Option<Services>) -> Result<(), Fatal> {
+    async fn finish(
+        self,
+        record: Record,
+        to: &Build,
+        untouched: Option<Services>,
+    ) -> Result<(), Fatal> {
         let Self { installation, services, staging, .. } = self;
         let installed = installation.install(&record, &staging);
         drop(staging);
@@ -324,11 +329,11 @@ impl Upgrade<'_> {
             return Err(rollback::after_failure(installation, &services, record, error).await);
         }
 
-        let old = record.from.version.clone();
+        let advice = record.rollback_advice(to);
         let new = record.to.clone();
         installation.write_record(&Record { is_pending: false, ..record })?;
         print_line(format_args!("Installed knarr {new}. {}", services.outcome()));
-        print_line(format_args!("To go back to {old}: knarr upgrade --rollback"));
+        print_line(advice);
         Ok(())
     }
 }

@@ -71,8 +71,8 @@ pub struct MemberFlags {
     leader_priority: u8,
     /// Highest group protocol version to use [default: the newest].
     ///
-    /// Set it on any member to hold the group at this version, so that members can still be
-    /// downgraded to an older knarr.
+    /// Set it on any member to hold the group at this version. Members can then still be rolled
+    /// back to an older knarr, but only to one with the same state format.
     #[arg(long, value_name = "VERSION", value_parser = known_version)]
     group_version: Option<u32>,
     /// Run as a witness: votes for quorum, stores no data.

@@ -52,6 +52,25 @@ impl Record {
             ))),
         }
     }
+
+    /// Says how to go back after the upgrade to `installed`.
+    pub fn rollback_advice(&self, installed: &Build) -> String {
+        let old = &self.from.version;
+        if !installed.converts_state_of(&self.from) {
+            return format!("To go back to {old}: knarr upgrade --rollback");
+        }
+
+        let mut advice = format!(
+            "Once {} has converted the state, at its start, going back to {old} needs a backup \
+             from before the upgrade.",
+            self.to
+        );
+        for file in &self.backups {
+            advice.push_str("\nThe backup is ");
+            advice.push_str(file);
+        }
+        advice
+    }
 }
 
 /// Whether an older version may be installed.
@@ -78,6 +97,11 @@ pub fn is_needed(
         {
             Ok(true)
         }
+        Some(record) if record.is_rollback_refused => Err(Error(format!(
+            "the upgrade from {} to {} was interrupted, and its rollback was refused: repeat the \
+             upgrade, or install a newer version",
+            record.from.version, record.to
+        ))),
         Some(record) => Err(Error(format!(
             "the upgrade from {} to {} was interrupted: repeat it, or run `knarr upgrade \
              --rollback`",
@@ -126,6 +150,19 @@ mod tests {
         record.is_rollback_refused = true;
         let check = |to| is_needed(&version(2), &version(to), Some(&record), Downgrade::Refuse);
         assert_eq!([1, 2, 3].map(check).map(Result::ok), [None, Some(true), Some(true)]);
+        assert!(!check(1).unwrap_err().0.contains("--rollback"));
+    }
+
+    #[test]
+    fn rollback_is_advised_only_if_the_state_is_not_converted() {
+        let mut record: Record = serde_json::from_str(RECORD).unwrap();
+        record.backups.push("/before.knarr".into());
+        let same_format = Build { version: version(2), ..record.from.clone() };
+        assert!(record.rollback_advice(&same_format).ends_with("knarr upgrade --rollback"));
+
+        let new_format = Build { state_format: "5".into(), ..same_format };
+        let advice = record.rollback_advice(&new_format);
+        assert!(!advice.contains("--rollback") && advice.ends_with("/before.knarr"), "{advice}");
     }
 
     #[test]
