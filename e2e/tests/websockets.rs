@@ -152,7 +152,7 @@ fn exec_logs_and_port_forward_work_over_plain_websockets() {
         let error =
             b"\x03command terminated with non-zero exit code: command terminated with exit \
                     code 1";
-        assert_eq!(messages(address, failing, Some("channel.k8s.io")), bytes(&[b"\x03", error]));
+        assert_eq!(messages(address, failing, Some("channel.k8s.io")), bytes(&[b"\x02", error]));
 
         for protocol in [Some("binary.k8s.io"), None] {
             assert_eq!(messages(address, "log", protocol), bytes(&[b"", b"alive\n"]));

@@ -5,6 +5,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Bytes, BytesMut};
 use knarr_json_core::{Value, json};
+use knarr_sandbox::StreamOptions;
 use knarr_wsstream::Encoding;
 use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
@@ -86,6 +87,18 @@ fn size(text: &[u8]) -> Input {
     match (number("Width"), number("Height")) {
         (Some(columns @ 1..), Some(rows @ 1..)) => Input::Size(columns, rows),
         _ => Input::Nothing,
+    }
+}
+
+/// The channel of the empty message that tells a client that its session is established: the lowest
+/// one that the server writes to.
+pub(crate) fn first_channel(streams: StreamOptions) -> u8 {
+    if streams.stdout {
+        STDOUT
+    } else if streams.stderr {
+        STDERR
+    } else {
+        ERROR
     }
 }
 
@@ -185,5 +198,15 @@ mod tests {
         let seven = exited(7);
         assert_eq!(seven["reason"], "NonZeroExitCode");
         assert_eq!(seven["details"]["causes"][0], json!({"reason": "ExitCode", "message": "7"}));
+    }
+
+    #[test]
+    fn first_message_uses_the_lowest_writable_channel() {
+        let first = |stdout, stderr| {
+            first_channel(StreamOptions { stdout, stderr, ..StreamOptions::default() })
+        };
+        assert_eq!(first(true, true), STDOUT);
+        assert_eq!(first(false, true), STDERR);
+        assert_eq!(first(false, false), ERROR);
     }
 }

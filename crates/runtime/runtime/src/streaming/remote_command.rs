@@ -115,7 +115,7 @@ async fn serve(inner: Arc<Inner>, plan: Plan, protocol: Protocol, socket: Socket
         Err(message) => channels::failed(&message),
         Ok(session) => {
             // Clients wait for a first message.
-            let first = if streams.stdout { STDOUT } else { ERROR };
+            let first = channels::first_channel(streams);
             if client.send(first, &[]).await.is_none() {
                 return;
             }
