@@ -192,6 +192,7 @@ impl<C: Clone + PartialEq> Model<C> {
         let ingress_ports = (config.http_port, config.https_port);
         let Config { trusted_proxies, has_access_log, .. } = config.clone();
         let router = Router { ingress_ports, trusted_proxies, has_access_log, ..Router::default() };
+
         Self {
             config,
             cluster: Cluster::new(read_key_pair, has_certificate),
@@ -399,16 +400,19 @@ impl<C: Clone + PartialEq> Model<C> {
     fn offer(&mut self, (kind, key): &Id) -> (Offer<C>, Option<Value>) {
         let cluster = &self.cluster;
         let config = &self.config;
+
         match kind {
             Kind::Ingress => {
                 let Some(ingress) = cluster.ingresses.get(key) else { return Default::default() };
                 let is_ours = cluster.is_own_class(Kind::IngressClass, ingress.class());
+
                 let mut offer = if is_ours {
                     ingress.offer(config, cluster, &mut self.expressions)
                 } else {
                     Offer::default()
                 };
                 offer.references.insert((Kind::IngressClass, Key::new("", ingress.class())));
+
                 // The status depends on other claims, and is filled in later.
                 (offer, is_ours.then_some(Value::Null))
             }
@@ -416,6 +420,7 @@ impl<C: Clone + PartialEq> Model<C> {
                 let Some(class) = cluster.class(*kind, &key.name) else {
                     return Default::default();
                 };
+
                 let definition = |(kind, _)| (Kind::Definition, classes::definition(kind));
                 let references = Kind::GATEWAY_API.map(definition).into();
                 let status = classes::status(class, &cluster.definitions);

@@ -58,19 +58,23 @@ impl ContainerRuntime {
             Self::Embedded(config, paths, peers) => {
                 // Forget any external runtime that this node used before.
                 fs::remove_file(endpoint_file(&paths)).ok();
+
                 let runtime =
                     Arc::new(knarr_runtime::Runtime::open(config, peers, reserved).await?);
                 let cri = Cri { runtime: runtime.clone(), images: runtime };
+
                 tokio::spawn(serve(paths.cri, &cri, shutdown));
                 Ok((cri, cgroupfs()?))
             }
             Self::Remote(endpoints, paths) => {
                 lock_runtime(&endpoints.runtime)?;
                 record_endpoints(&paths, &endpoints)?;
+
                 // An external runtime would load the built-in network's CNI configuration as its
                 // own.
                 knarr_cni::hand_over(&cni_config(&paths).state_dir)?;
                 remove_host_ports(&paths);
+
                 let runtime = Arc::new(connect(endpoints, &paths, cgroups).await?);
                 Ok((Cri { runtime: runtime.clone(), images: runtime.clone() }, runtime.cgroups()))
             }

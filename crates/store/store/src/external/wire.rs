@@ -168,6 +168,7 @@ impl Scope {
             Op::Range(query) => Request::RequestRange(self.query(query)),
             Op::Txn(txn) => Request::RequestTxn(self.txn(txn)),
         };
+
         pb::RequestOp { request: Some(request) }
     }
 
