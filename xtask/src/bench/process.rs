@@ -93,8 +93,21 @@ impl Process {
 
 /// CPU time of the process at a `/proc` directory, in ticks.
 pub(super) fn ticks(dir: &Path) -> Outcome<f64> {
+    user_and_system_ticks(dir, UTIME)
+}
+
+/// CPU time of the descendants that this process has waited for, in ticks.
+pub(super) fn children_ticks() -> Outcome<f64> {
+    user_and_system_ticks(Path::new("/proc/self"), CUTIME)
+}
+
+/// Positions in `/proc/PID/stat`, after the command's name. Each is followed by the system time.
+const UTIME: usize = 11;
+const CUTIME: usize = 13;
+
+fn user_and_system_ticks(dir: &Path, position: usize) -> Outcome<f64> {
     let stat = fs::read_to_string(dir.join("stat"))?;
-    let fields = stat.rsplit(") ").next().unwrap_or_default().split(' ').skip(11).take(2);
+    let fields = stat.rsplit(") ").next().unwrap_or_default().split(' ').skip(position).take(2);
     Ok(fields.filter_map(|ticks| ticks.parse::<f64>().ok()).sum())
 }
 

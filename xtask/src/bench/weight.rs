@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use super::cluster::Site;
+use super::process::{TICKS, children_ticks};
 use super::{Outcome, Row, root};
 
 pub(super) fn size(site: &Site) -> Outcome<Vec<Row>> {
@@ -34,12 +35,17 @@ pub(super) fn quickstart(site: &Site) -> Outcome<Vec<Row>> {
     };
 
     let started = Instant::now();
+    let ticks_before = children_ticks()?;
     let output = run(&[])?;
     let minutes = started.elapsed().as_secs_f64() / 60.0;
+    let cpu_minutes = (children_ticks()? - ticks_before) / TICKS / 60.0;
 
     let reset = run(&["--reset"])?;
     if let Some(failed) = [output, reset].into_iter().find(|output| !output.status.success()) {
         return Err(String::from_utf8_lossy(&failed.stderr).into());
     }
-    Ok(vec![Row::new("scripts/quickstart, nothing compiled", "min", vec![minutes]).at_most(8.0)])
+    Ok(vec![
+        Row::new("scripts/quickstart, nothing compiled", "min", vec![minutes]).at_most(8.0),
+        Row::new("its CPU time", "min", vec![cpu_minutes]),
+    ])
 }
