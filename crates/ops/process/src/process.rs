@@ -27,6 +27,9 @@ const OPEN_FILES: u64 = 1 << 20;
 /// In an unoptimised build, Tokio's 2 MiB do not hold a request with the deepest CEL expression.
 /// Only the pages that a thread touches take memory.
 const WORKER_STACK_BYTES: usize = 8 << 20;
+/// Blocking threads take tasks in turns, so with Tokio's 10 s, a light load keeps all the threads of
+/// the last peak. Each holds up to a megabyte of freed memory until it exits.
+const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(100);
 
 static RESTART: Notify = Notify::const_new();
 
@@ -208,6 +211,14 @@ fn ending(last_signal: i32, result: &Result<(), Fatal>) -> Ending {
     }
 }
 
+fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_multi_thread()
+        .thread_stack_size(WORKER_STACK_BYTES)
+        .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
+        .enable_all()
+        .build()
+}
+
 fn run_with_exec(
     role: Role<'_>,
     shutdown_signals: &[i32],
@@ -223,8 +234,7 @@ fn run_with_exec(
     export_build_info();
 
     let children = inherited_children();
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    let runtime = runtime.thread_stack_size(WORKER_STACK_BYTES).enable_all().build()?;
+    let runtime = build_runtime()?;
 
     let result = runtime.block_on(async {
         let (shutdown_sender, shutdown) = watch::channel(false);
@@ -304,6 +314,9 @@ async fn tidy_periodically(mut children: Vec<Pid>) {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+    use std::sync::mpsc;
+
     use nix::sys::signal::{Signal, raise};
 
     use super::*;
@@ -321,5 +334,19 @@ mod tests {
             Ok(())
         };
         run_with_exec(boxed(role), &[SIGTERM], &at_end, || Err(Fatal("restarted".into()))).unwrap();
+    }
+
+    #[test]
+    fn idle_blocking_thread_exits_before_the_default_timeout() {
+        thread_local! {
+            static DROPPED_AT_EXIT: Cell<Option<mpsc::Sender<()>>> = const { Cell::new(None) };
+        }
+        let runtime = build_runtime().unwrap();
+        let (sender, receiver) = mpsc::channel();
+
+        drop(runtime.spawn_blocking(move || DROPPED_AT_EXIT.set(Some(sender))));
+
+        let outcome = receiver.recv_timeout(Duration::from_secs(9));
+        assert_eq!(outcome, Err(mpsc::RecvTimeoutError::Disconnected));
     }
 }
