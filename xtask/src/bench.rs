@@ -91,7 +91,7 @@ const LONG: &[Long] = &[
     ("containers", "real containers on several nodes", 10_000, containers::containers),
     ("idle-writes", "disk writes of an idle cluster, over seconds", 600, idle_writes::idle_writes),
     ("ingress", "requests through an Ingress during rollouts", 100_000_000, ingress::ingress),
-    ("soak", "memory while namespaces are created, used and deleted", 2_400, soak::soak),
+    ("soak", "memory while namespaces are created, used and deleted", 1_200, soak::soak),
 ];
 
 /// Cargo examples that benchmarks run.

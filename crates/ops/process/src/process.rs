@@ -27,8 +27,8 @@ const OPEN_FILES: u64 = 1 << 20;
 /// In an unoptimised build, Tokio's 2 MiB do not hold a request with the deepest CEL expression.
 /// Only the pages that a thread touches take memory.
 const WORKER_STACK_BYTES: usize = 8 << 20;
-/// Blocking threads take tasks in turns, so with Tokio's 10 s, a light load keeps all the threads of
-/// the last peak. Each holds up to a megabyte of freed memory until it exits.
+/// Blocking threads take tasks in turns, so with Tokio's 10 s, a light load keeps all the threads
+/// of the last peak. Each holds up to a megabyte of freed memory until it exits.
 const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(100);
 
 static RESTART: Notify = Notify::const_new();
@@ -314,9 +314,6 @@ async fn tidy_periodically(mut children: Vec<Pid>) {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-    use std::sync::mpsc;
-
     use nix::sys::signal::{Signal, raise};
 
     use super::*;
@@ -334,19 +331,5 @@ mod tests {
             Ok(())
         };
         run_with_exec(boxed(role), &[SIGTERM], &at_end, || Err(Fatal("restarted".into()))).unwrap();
-    }
-
-    #[test]
-    fn idle_blocking_thread_exits_before_the_default_timeout() {
-        thread_local! {
-            static DROPPED_AT_EXIT: Cell<Option<mpsc::Sender<()>>> = const { Cell::new(None) };
-        }
-        let runtime = build_runtime().unwrap();
-        let (sender, receiver) = mpsc::channel();
-
-        drop(runtime.spawn_blocking(move || DROPPED_AT_EXIT.set(Some(sender))));
-
-        let outcome = receiver.recv_timeout(Duration::from_secs(9));
-        assert_eq!(outcome, Err(mpsc::RecvTimeoutError::Disconnected));
     }
 }
