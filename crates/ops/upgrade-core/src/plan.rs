@@ -97,6 +97,7 @@ pub fn is_needed(
         {
             Ok(true)
         }
+
         Some(record) if record.is_rollback_refused => Err(Error(format!(
             "the upgrade from {} to {} was interrupted, and its rollback was refused: repeat the \
              upgrade, or install a newer version",
@@ -107,6 +108,7 @@ pub fn is_needed(
              --rollback`",
             record.from.version, record.to
         ))),
+
         None if to < from && downgrade == Downgrade::Refuse => Err(Error(format!(
             "{to} is older than the installed knarr {from}: add --allow-downgrade to install it"
         ))),
