@@ -1,7 +1,8 @@
 //! Generates the table of served kinds from upstream's discovery documents.
 //!
 //! Only stable versions are included, as in a default server. Kinds that are never stored (reviews,
-//! bindings) are recognized by their verbs.
+//! bindings) are recognized by their verbs. Kinds with a feature gate are left to
+//! `optional_kinds.txt`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -11,10 +12,12 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::flag;
+use crate::upstream::versions;
 
 pub(crate) const OUT: &str = "crates/api/api-core/data/kinds.txt";
+const OPTIONAL: &str = "crates/api/api-core/data/optional_kinds.txt";
 const HEAD: &str = "\
-# The kinds that a default server serves. Written by `cargo xtask kinds`.
+# The kinds that every server serves. Written by `cargo xtask kinds`.
 # resource group version kind singular scope verbs short-names categories type
 #   /subresource kind-as-served verbs
 ";
@@ -23,11 +26,36 @@ const HEAD: &str = "\
 pub fn run(args: &[String]) -> Result<(), String> {
     let discovery = Path::new(flag(args, "--discovery")?);
     let types = type_names(&read(Path::new(flag(args, "--swagger")?))?);
-    let mut out = HEAD.to_owned();
+    let minor = versions::from_flag(args)?;
+
+    let mut rows = String::new();
     for document in stable_documents(discovery)? {
-        write_group_version(&mut out, &document, &types);
+        write_group_version(&mut rows, &document, &types);
     }
-    fs::write(OUT, out).map_err(|e| format!("{OUT}: {e}"))
+
+    let read_table = |path| fs::read_to_string(path).map_err(|e| format!("{path}: {e}"));
+    let rows = without(&rows, &read_table(OPTIONAL)?);
+    let table = versions::replace(&read_table(OUT)?, minor, &rows, outline);
+    fs::write(OUT, format!("{HEAD}{table}")).map_err(|e| format!("{OUT}: {e}"))
+}
+
+/// A kind is named by resource, group and version.
+fn outline(row: &str) -> (usize, String) {
+    let is_subresource = row.starts_with(' ');
+    let words = row.split_whitespace().take(if is_subresource { 1 } else { 3 });
+    (usize::from(is_subresource), words.collect::<Vec<_>>().join(" "))
+}
+
+/// The rows of the kinds that `other` does not have.
+fn without(rows: &str, other: &str) -> String {
+    let mut is_kept = true;
+    let kept = rows.split_inclusive('\n').filter(|row| {
+        if !row.starts_with(' ') {
+            is_kept = other.lines().all(|known| outline(known) != outline(row));
+        }
+        is_kept
+    });
+    kept.collect()
 }
 
 fn read(path: &Path) -> Result<Value, String> {

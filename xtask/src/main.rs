@@ -36,17 +36,17 @@ const CHORES: &[Chore] = &[
     ("sim", "simulate consensus, or --stores: --seed N, traced, or --seeds FROM..TO", sim::run),
     (
         "kinds",
-        "write crates/api/api-core/data/kinds.txt: --discovery DIR --swagger FILE",
+        "write api-core/data/kinds.txt: --version 1.N --discovery DIR --swagger FILE",
         kinds::run,
     ),
     (
         "types",
-        "write crates/api/schema-core/data/types.txt: --go-api DIR --go-apimachinery DIR",
+        "write schema-core/data/types.txt: --version 1.N --go-api DIR --go-apimachinery DIR",
         |args| types::run(args).map(|text| print!("{text}")),
     ),
     (
         "upstream",
-        "regenerate kinds, types and feature gates, and print changes: DIR [OLD_DIR]",
+        "write a version's kinds, types and feature gates, and print changes: DIR [OLD_DIR]",
         upstream::run,
     ),
 ];

@@ -1,6 +1,6 @@
 //! `cargo xtask types`: generates `crates/api/schema-core/data/types.txt` from upstream's
 //! `types.go` files, which have what OpenAPI lacks (protobuf field numbers, pointers, omitempty),
-//! and prints where the two disagree.
+//! and prints where the two disagree. The table's other versions are kept.
 mod check;
 mod go;
 mod resolve;
@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use crate::upstream::versions;
 
 const APIEXTENSIONS: &str = "k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/v1";
 const AGGREGATOR: &str = "k8s.io/kube-aggregator/pkg/apis/apiregistration/v1";
@@ -30,6 +32,10 @@ const EXTRA: &[(&str, &str)] = &[
     ("k8s.io/api/admission/v1", "AdmissionReview"),
 ];
 
+/// Fields that upstream guards with a feature gate, but does not mark: type, field and gate.
+const UNMARKED_GATES: &[(&str, &str, &str)] =
+    &[("TokenRequestSpec", "attestations", "APIServerWebhookAuthenticationToken")];
+
 /// The locations of upstream's sources.
 struct Sources {
     go_api: PathBuf,
@@ -38,20 +44,26 @@ struct Sources {
     swagger: Option<PathBuf>,
 }
 
-/// Arguments: `--go-api DIR --go-apimachinery DIR [--discovery DIR] [--swagger FILE]`.
+/// Arguments: `--version 1.N --go-api DIR --go-apimachinery DIR [--discovery DIR]
+/// [--swagger FILE]`.
 /// apiextensions-apiserver and kube-aggregator are expected beside the api directory. The root
 /// kinds come from the discovery documents, or else from the existing table.
 pub(crate) fn run(args: &[String]) -> Result<String, String> {
     let sources = parse_args(args)?;
+    let minor = versions::from_flag(args)?;
+    let old = fs::read_to_string(OUTPUT).map_err(|e| format!("{OUTPUT}: {e}"))?;
+
     let mut go_sources = GoSources::new(go_roots(&sources));
     let kinds = match &sources.discovery {
         Some(dir) => served_kinds(dir)?,
-        None => known_kinds()?,
+        None => known_kinds(versions::rows_of(&old, minor))?,
     };
 
     let roots: Vec<TypeName> = kinds.keys().cloned().collect();
-    let rows = go_sources.rows(roots)?;
-    let text = render(&rows, &kinds);
+    let mut rows = go_sources.rows(roots)?;
+    rows.iter_mut().for_each(add_unmarked_gates);
+
+    let text = HEADER.to_owned() + &versions::replace(&old, minor, &render(&rows, &kinds), outline);
     fs::write(OUTPUT, &text).map_err(|e| format!("{OUTPUT}: {e}"))?;
 
     let mut report = format!("{OUTPUT}: {} types, {} lines\n", rows.len(), text.lines().count());
@@ -59,6 +71,25 @@ pub(crate) fn run(args: &[String]) -> Result<String, String> {
         report.push_str(&check::compare(&rows, &read_json(swagger)?));
     }
     Ok(report)
+}
+
+fn add_unmarked_gates(row: &mut Row) {
+    for (_, name, gate) in UNMARKED_GATES.iter().filter(|(owner, ..)| *owner == row.name.name) {
+        let is_marked = |field: &FieldRow| field.attrs.iter().any(|(key, _)| *key == "gate");
+        for field in row.fields.iter_mut().filter(|it| it.name == *name && !is_marked(it)) {
+            field.attrs.push(("gate", (*gate).to_owned()));
+        }
+    }
+}
+
+fn outline(row: &str) -> (usize, String) {
+    let mut words = row.split(' ');
+    let depth = match words.next() {
+        Some("package") => 0,
+        Some("type") => 1,
+        _ => 2,
+    };
+    (depth, words.next().unwrap_or_default().to_owned())
 }
 
 fn parse_args(args: &[String]) -> Result<Sources, String> {
@@ -132,13 +163,12 @@ fn served_kinds(dir: &Path) -> Result<Kinds, String> {
     Ok(kinds)
 }
 
-/// The kinds in the existing table.
-fn known_kinds() -> Result<Kinds, String> {
-    let text = fs::read_to_string(OUTPUT).map_err(|e| format!("{OUTPUT}: {e}"))?;
+/// The kinds in rows of the existing table.
+fn known_kinds<'a>(rows: impl Iterator<Item = &'a str>) -> Result<Kinds, String> {
     let mut kinds = Kinds::new();
     let mut path = String::new();
 
-    for line in text.lines() {
+    for line in rows {
         if let Some(package) = line.strip_prefix("package io.k8s.") {
             path = format!("k8s.io/{}", package.replace('.', "/"));
         }
@@ -188,7 +218,7 @@ const HEADER: &str = "\
 ";
 
 fn render(rows: &[Row], kinds: &Kinds) -> String {
-    let mut out = HEADER.to_owned();
+    let mut out = String::new();
     let mut package = "";
     for row in rows {
         if row.name.path != package {

@@ -24,6 +24,9 @@ const READERS: [&str; 9] = [
 /// Fields that need no reader, and why.
 const EXCUSED: &[(&str, &str)] = &[
     ("schedulingGroup", "dropped, as its feature gate is off by default"),
+    ("bindMountOptions", "dropped, as its feature gate is off by default"),
+    ("defaultUser", "dropped, as its feature gate is off by default"),
+    ("evictionResponders", "dropped, as its feature gate is off by default"),
     ("volumeClaimTemplate", "is a claim, whose fields are its own matter"),
     ("windowsOptions", "for nodes of another system"),
     ("seLinuxChangePolicy", "files are always relabelled one by one, which both values allow"),

@@ -1,10 +1,12 @@
-//! Extracts the API descriptions from the k8s-openapi sources, and compresses them into one file.
+//! Extracts the API descriptions from the k8s-openapi sources, and compresses them into one file:
+//! those of the linked Kubernetes version, and what each later version adds or changes.
 //!
 //! Nothing is fetched. Cargo has the sources wherever it builds the crate from, and tells this
 //! script which version that is by the crate's `links` metadata. Asking `cargo metadata` instead
 //! would need every dependency of the workspace at hand, also those of tests.
 #![allow(clippy::print_stdout, reason = "a build script talks to cargo this way")]
 
+use std::collections::BTreeMap;
 use std::env;
 use std::error::Error;
 use std::fs::{self, File};
@@ -22,6 +24,9 @@ const OVERRIDE: &str = "KNARR_K8S_OPENAPI";
 /// Fewer types mean that the source layout has changed.
 const MIN_TYPES: usize = 500;
 
+/// Packed types by name.
+type Types = BTreeMap<String, String>;
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-changed=src/extract.rs");
@@ -29,24 +34,27 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("cargo::rerun-if-env-changed={name}");
     }
 
-    let (version, minor) = linked()?;
-    let dir = find(&version, minor)?;
-    println!("cargo::rerun-if-changed={}", dir.display());
+    let (version, first) = linked()?;
+    let sources = find(&version, first)?;
+    println!("cargo::rerun-if-changed={}", sources.display());
+    println!("cargo::rustc-env=K8S_OPENAPI_SOURCES={}", sources.display());
 
-    let mut types = Vec::new();
-    read_tree(&dir, &mut types)?;
-    if types.len() < MIN_TYPES {
-        let count = types.len();
-        let dir = dir.display();
-        return Err(
-            format!("only {count} described types in {dir}: has its layout changed?").into()
-        );
+    let mut text = String::new();
+    let mut previous = Types::new();
+    let dirs = (first..).map(|minor| (minor, sources.join(format!("v1_{minor}"))));
+    for (minor, dir) in dirs.take_while(|(_, dir)| dir.is_dir()) {
+        let types = read_version(&dir)?;
+
+        text.push_str(&format!("{}{minor}", extract::VERSION));
+        for (name, record) in &types {
+            text.extend(extract::changes(previous.get(name).map(String::as_str), record));
+        }
+        previous = types;
     }
 
-    types.sort();
     let out = PathBuf::from(env::var("OUT_DIR")?).join("descriptions.deflate");
     let mut encoder = DeflateEncoder::new(File::create(out)?, Compression::best());
-    encoder.write_all(types.concat().as_bytes())?;
+    encoder.write_all(text.as_bytes())?;
     encoder.finish()?;
     Ok(())
 }
@@ -63,13 +71,13 @@ fn linked() -> Result<(String, u32), Box<dyn Error>> {
     Err("k8s-openapi says no version: is it still a dependency with `links`?".into())
 }
 
-/// The folder of the generated sources, such as `…/k8s-openapi-0.29.0/src/v1_36`.
+/// The folder that has a folder per Kubernetes version, such as `…/k8s-openapi-0.29.0/src`.
 fn find(version: &str, minor: u32) -> Result<PathBuf, Box<dyn Error>> {
     let candidates = candidates(version)?;
     let sources = format!("src/v1_{minor}");
     let fits = |dir: &&PathBuf| dir.join(&sources).is_dir() && is_version(dir, version);
     match candidates.iter().find(fits) {
-        Some(dir) => Ok(dir.join(sources)),
+        Some(dir) => Ok(dir.join("src")),
         None => Err(format!(
             "no sources of k8s-openapi {version} with {sources}, neither vendored nor in cargo's \
              registry (looked at {candidates:?}); set {OVERRIDE} to the crate's folder"
@@ -116,13 +124,28 @@ fn vendors(dir: &Path, config: &Path) -> Vec<PathBuf> {
     named.chain([dir.join("vendor")]).filter(|dir| dir.is_dir()).collect()
 }
 
-fn read_tree(dir: &Path, types: &mut Vec<String>) -> Result<(), Box<dyn Error>> {
+fn read_version(dir: &Path) -> Result<Types, Box<dyn Error>> {
+    let mut types = Types::new();
+    read_tree(dir, &mut types)?;
+
+    if types.len() < MIN_TYPES {
+        let count = types.len();
+        let dir = dir.display();
+        return Err(
+            format!("only {count} described types in {dir}: has its layout changed?").into()
+        );
+    }
+    Ok(types)
+}
+
+fn read_tree(dir: &Path, types: &mut Types) -> Result<(), Box<dyn Error>> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
             read_tree(&path, types)?;
-        } else {
-            types.extend(extract::record(&fs::read_to_string(path)?));
+        } else if let Some(record) = extract::record(&fs::read_to_string(path)?) {
+            let name = record.split(extract::TEXT).next().unwrap_or_default();
+            types.insert(name.to_owned(), record);
         }
     }
     Ok(())

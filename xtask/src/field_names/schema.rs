@@ -28,7 +28,7 @@ pub(crate) fn types(text: &str) -> Types {
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let words: Vec<&str> = line.split_whitespace().collect();
         match (line.starts_with(' '), &words[..]) {
-            (false, ["package", name]) => package = name,
+            (false, ["package", name, ..]) => package = name,
             (false, ["type", name, ..]) => current = format!("{package}.{name}"),
             (true, [name, _, kind, ..]) => {
                 let (containers, bare) = kind.split_at(kind.len() - element(kind).len());

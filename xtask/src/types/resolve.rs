@@ -279,7 +279,8 @@ impl GoSources {
     fn default(&mut self, member: &Member, path: &str) -> Option<String> {
         let text = member.marker("default")?;
         let Some(constant) = text.strip_prefix("ref(").and_then(|t| t.strip_suffix(')')) else {
-            return Some(text.to_owned());
+            // Spaces separate a row's attributes.
+            return Some(text.replace("\": ", "\":"));
         };
         let consts = &self.package(path).ok()?.consts;
         let value = consts.values().flatten().find(|(name, _)| name == constant)?;

@@ -12,10 +12,11 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use crate::definition::{DefinitionVersion, compare_versions};
-use crate::features::{Feature, Features};
+use crate::{
+    Features, KubernetesVersion, OptionalResource, Resource, VersionedRow, optional_resource,
+};
 
 const BUILTIN: &str = include_str!("../data/kinds.txt");
-const OPTIONAL: &str = include_str!("../data/optional_kinds.txt");
 const SELECTABLE: &str = include_str!("../data/selectable.txt");
 
 /// Whether objects of a kind live in namespaces.
@@ -210,32 +211,35 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// The kinds that every server has.
+    /// The kinds that every server has, as the default version serves them.
     pub fn builtin() -> Self {
         Self::enabled(Features::default())
     }
 
-    /// The built-in kinds that a store can hold, whether or not they are served.
+    /// The built-in kinds that a store of any version can hold, whether or not they are served.
     pub fn storable() -> Self {
         Self::enabled(Features::ALL)
     }
 
     /// The built-in kinds of a server with these features.
     pub fn enabled(features: Features) -> Self {
+        let rows = |table| VersionedRow::of_version(table, features.version());
+
         let mut kinds: Vec<Kind> = Vec::new();
-        for line in BUILTIN.lines().chain(OPTIONAL.lines()).filter(|line| !line.starts_with('#')) {
+        for line in rows(BUILTIN).chain(rows(optional_resource::TABLE)) {
             match (line.strip_prefix("  /"), kinds.last_mut()) {
                 (Some(line), Some(kind)) => kind.subresources.push(parse_subresource(line)),
                 _ => kinds.push(parse_kind(line)),
             }
         }
 
-        for (plural, _, feature) in Feature::RESOURCES {
-            kinds.retain(|kind| kind.plural != plural || features.has(feature));
+        for optional in OptionalResource::all().iter().filter(|it| !features.serves(it)) {
+            let Resource { api_version, plural } = optional.resource;
+            kinds.retain(|kind| kind.plural != plural || kind.api_version() != api_version);
         }
 
         for kind in &mut kinds {
-            kind.selectable = selectable(kind);
+            kind.selectable = selectable(kind, features.version());
             let deprecated = DEPRECATED.iter().find(|(plural, _)| *plural == kind.plural);
             let definition = Arc::make_mut(&mut kind.definition);
             definition.deprecation_warning = deprecated.map(|(_, text)| text.to_string());
@@ -320,7 +324,7 @@ impl Catalog {
 
 fn parse_kind(line: &str) -> Kind {
     let words: Vec<&str> = line.split(' ').collect();
-    let [plural, group, version, kind, singular, scope, verbs, short, categories, type_name] =
+    let [plural, group, version, kind, singular, scope, verbs, short, categories, type_name, ..] =
         words[..]
     else {
         panic!("a row of kinds.txt has ten words: {line}")
@@ -359,10 +363,11 @@ fn parse_subresource(line: &str) -> Subresource {
     }
 }
 
-fn selectable(kind: &Kind) -> Vec<String> {
+fn selectable(kind: &Kind, version: KubernetesVersion) -> Vec<String> {
     let resource = kind.group_resource().to_string();
-    let row = SELECTABLE.lines().find_map(|line| line.strip_prefix(&resource)?.strip_prefix(' '));
-    row.unwrap_or_default().split_whitespace().map(str::to_owned).collect()
+    let rows = VersionedRow::of_version(SELECTABLE, version);
+    let paths = rows.filter_map(|row| row.strip_prefix(&resource)?.strip_prefix(' '));
+    paths.flat_map(str::split_whitespace).map(str::to_owned).collect()
 }
 
 fn undash(word: &str) -> String {
@@ -375,7 +380,82 @@ fn list(word: &str) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use alloc::collections::BTreeSet;
+
     use super::*;
+    use crate::KubernetesVersion::{V1_36, V1_37};
+
+    /// The resources, subresources and selectable fields of a catalog.
+    fn contents(catalog: &Catalog) -> BTreeSet<String> {
+        let mut contents = BTreeSet::new();
+        for kind in catalog.kinds() {
+            let resource = format!("{}/{}", kind.api_version(), kind.plural);
+            contents.extend(kind.subresources.iter().map(|it| format!("{resource}/{}", it.name)));
+            contents.extend(kind.selectable.iter().map(|path| format!("{resource}?{path}")));
+            contents.insert(resource);
+        }
+        contents
+    }
+
+    fn added(before: Features, after: Features) -> Vec<String> {
+        let [before, after] = [before, after].map(|it| contents(&Catalog::enabled(it)));
+        assert!(before.is_subset(&after));
+        after.difference(&before).cloned().collect()
+    }
+
+    #[test]
+    fn version_1_37_adds_four_kinds_a_subresource_and_a_field_selector() {
+        let expected = [
+            "certificates.k8s.io/v1/clustertrustbundles",
+            "certificates.k8s.io/v1/clustertrustbundles?spec.signerName",
+            "certificates.k8s.io/v1/podcertificaterequests",
+            "certificates.k8s.io/v1/podcertificaterequests/status",
+            "certificates.k8s.io/v1/podcertificaterequests?spec.nodeName",
+            "certificates.k8s.io/v1/podcertificaterequests?spec.podName",
+            "certificates.k8s.io/v1/podcertificaterequests?spec.signerName",
+            "resource.k8s.io/v1/devicetaintrules",
+            "resource.k8s.io/v1/devicetaintrules/status",
+            "resource.k8s.io/v1/resourceslices?spec.pool.name",
+            "storage.k8s.io/v1/csinodes/status",
+            "storagemigration.k8s.io/v1/storageversionmigrations",
+            "storagemigration.k8s.io/v1/storageversionmigrations/status",
+        ];
+        assert_eq!(added(Features::of(V1_36), Features::of(V1_37)), expected);
+    }
+
+    #[test]
+    fn beta_kinds_can_be_enabled_and_stored_in_every_version() {
+        let expected = [
+            "certificates.k8s.io/v1beta1/clustertrustbundles",
+            "certificates.k8s.io/v1beta1/podcertificaterequests",
+            "certificates.k8s.io/v1beta1/podcertificaterequests/status",
+            "resource.k8s.io/v1beta2/devicetaintrules",
+            "resource.k8s.io/v1beta2/devicetaintrules/status",
+            "storagemigration.k8s.io/v1beta1/storageversionmigrations",
+            "storagemigration.k8s.io/v1beta1/storageversionmigrations/status",
+        ];
+
+        for version in KubernetesVersion::ALL {
+            let all = Features::ALL.at(version);
+            let mut resources = added(Features::of(version), all);
+            resources.retain(|it| !it.contains('?'));
+
+            assert_eq!(resources, expected, "{version}");
+            assert!(contents(&Catalog::enabled(all)).is_subset(&contents(&Catalog::storable())));
+        }
+    }
+
+    #[test]
+    fn stable_version_is_preferred_to_beta() {
+        let catalog = Catalog::storable();
+        for OptionalResource { resource, .. } in OptionalResource::all() {
+            let group = resource.group();
+            let kind = catalog.preferred(GroupResource { group, resource: resource.plural });
+            let (_, versions) = catalog.groups().into_iter().find(|it| it.0 == group).unwrap();
+
+            assert_eq!((&*kind.unwrap().version, versions[0]), ("v1", "v1"), "{resource}");
+        }
+    }
 
     #[test]
     fn builtin_kinds_are_found_by_resource_and_by_kind() {

@@ -4,6 +4,8 @@
 //! JSON field names; doc comments have neither. The source is parsed as text, relying on the
 //! generator's indentation.
 
+/// Begins the changes of a Kubernetes version, before its minor version.
+pub(crate) const VERSION: char = '\u{1c}';
 /// Begins a type.
 pub(crate) const TYPE: char = '\u{1d}';
 /// Begins a field.
@@ -40,6 +42,19 @@ pub(crate) fn record(source: &str) -> Option<String> {
     Some(out)
 }
 
+/// A packed type without the fields that its `previous` version describes alike. `None` if nothing
+/// changed.
+pub(crate) fn changes(previous: Option<&str>, record: &str) -> Option<String> {
+    let Some(previous) = previous else { return Some(record.to_owned()) };
+
+    // The first part is the type's own name and description.
+    let is_new = |part: &str| previous.split(FIELD).all(|old| old != part);
+    let parts = record.split(FIELD).enumerate().filter(|(at, part)| *at == 0 || is_new(part));
+    let parts: Vec<&str> = parts.map(|(_, part)| part).collect();
+
+    parts.iter().any(|part| is_new(part)).then(|| parts.join(&FIELD.to_string()))
+}
+
 /// The value of a `description` key, inline or inserted into a referenced schema.
 fn description(code: &str) -> Option<String> {
     let direct = code.strip_prefix("\"description\": ");
@@ -67,7 +82,7 @@ fn literal(code: &str) -> Option<(String, &str)> {
 
 #[cfg(test)]
 mod tests {
-    use super::record;
+    use super::{changes, record};
 
     const SOURCE: &str = r#"
 /// Prose \[escaped\] for rustdoc.
@@ -96,5 +111,14 @@ mod tests {
                         \u{1e}spec\u{1f}What is \"wanted\".";
         assert_eq!(record(SOURCE).as_deref(), Some(expected));
         assert_eq!(record("pub mod v1;\n"), None);
+    }
+
+    #[test]
+    fn later_version_keeps_only_the_fields_that_changed() {
+        let old = "T\u{1e}same\u{1e}old";
+
+        assert_eq!(changes(Some(old), "T\u{1e}same\u{1e}new").as_deref(), Some("T\u{1e}new"));
+        assert_eq!(changes(Some(old), "T\u{1e}same"), None);
+        assert_eq!(changes(None, old).as_deref(), Some(old));
     }
 }

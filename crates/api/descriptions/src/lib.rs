@@ -9,33 +9,43 @@ use std::io::Read;
 use std::ops::Range;
 
 use flate2::read::DeflateDecoder;
+use knarr_api_core::KubernetesVersion;
 
 #[cfg_attr(not(test), allow(dead_code, reason = "build.rs does the reading"))]
 mod extract;
+#[cfg(test)]
+mod released_schemas;
 
-use extract::{FIELD, TEXT, TYPE};
+use extract::{FIELD, TEXT, TYPE, VERSION};
 
 static PACKED: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptions.deflate"));
 
-/// All descriptions, unpacked.
+/// The descriptions of one Kubernetes version, unpacked.
 pub struct Descriptions {
     text: String,
-    types: BTreeMap<String, Range<usize>>,
+    /// A type's record in each version that changed it, oldest first, without its name.
+    types: BTreeMap<String, Vec<Range<usize>>>,
 }
 
 impl Descriptions {
     /// Decompresses the descriptions embedded in the binary.
-    pub fn unpack() -> Self {
+    pub fn unpack(version: KubernetesVersion) -> Self {
         let mut text = String::new();
         DeflateDecoder::new(PACKED).read_to_string(&mut text).expect("build.rs packed this");
-        let mut types = BTreeMap::new();
-        let mut end = 0;
-        for record in text.split(TYPE) {
-            let start = end;
-            let name = record.split(TEXT).next().unwrap_or_default();
-            end += record.len();
-            types.insert(name.to_owned(), start + name.len()..end);
-            end += TYPE.len_utf8();
+
+        if let Some(later) = text.find(&format!("{VERSION}{}{TYPE}", version.minor() + 1)) {
+            text.truncate(later);
+        }
+
+        let mut types = BTreeMap::<_, Vec<_>>::new();
+        let mut start = 0;
+        for record in text.split([VERSION, TYPE]) {
+            if let Some((name, _)) = record.split_once(TEXT) {
+                let range = start + name.len()..start + record.len();
+                types.entry(name.to_owned()).or_default().push(range);
+            }
+            // Both separators are one byte.
+            start += record.len() + 1;
         }
         Self { text, types }
     }
@@ -43,15 +53,17 @@ impl Descriptions {
     /// The description of a type, or of one of its fields. Types are named as in OpenAPI, such as
     /// `io.k8s.api.core.v1.Pod`, fields as in JSON.
     pub fn get(&self, name: &str, field: Option<&str>) -> Option<&str> {
-        let record = &self.text[self.types.get(name)?.clone()];
-        let mut parts = record.split(FIELD);
-        let text = match field {
-            None => parts.next()?.strip_prefix(TEXT)?,
-            Some(field) => {
-                parts.skip(1).find_map(|part| part.strip_prefix(field)?.strip_prefix(TEXT))?
-            }
-        };
+        let mut records = self.types.get(name)?.iter().rev();
+        let text = records.find_map(|range| find(&self.text[range.clone()], field))?;
         (!text.is_empty()).then_some(text)
+    }
+}
+
+fn find<'a>(record: &'a str, field: Option<&str>) -> Option<&'a str> {
+    let mut parts = record.split(FIELD);
+    match field {
+        None => parts.next()?.strip_prefix(TEXT),
+        Some(field) => parts.skip(1).find_map(|part| part.strip_prefix(field)?.strip_prefix(TEXT)),
     }
 }
 
@@ -61,7 +73,7 @@ mod tests {
 
     #[test]
     fn types_and_fields_are_found_by_their_names() {
-        let descriptions = Descriptions::unpack();
+        let descriptions = Descriptions::unpack(KubernetesVersion::DEFAULT);
         let describe = |name, field| descriptions.get(name, field).unwrap_or_default();
         let port = "io.k8s.api.core.v1.ContainerPort";
         assert!(describe(port, None).contains("network port"));
@@ -73,6 +85,22 @@ mod tests {
         assert_eq!(descriptions.get("io.k8s.api.apps.v1.Deploy", None), None);
         let crd = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
         assert!(describe(crd, Some("default")).contains("default value"));
+    }
+
+    #[test]
+    fn descriptions_are_those_of_the_version() {
+        let [old, new] =
+            [KubernetesVersion::V1_36, KubernetesVersion::V1_37].map(Descriptions::unpack);
+        let info = "io.k8s.api.core.v1.NodeSystemInfo";
+
+        assert_eq!(old.get(info, Some("runningInUserNamespace")), None);
+        assert!(new.get(info, Some("runningInUserNamespace")).is_some());
+        assert!(new.get(info, Some("bootID")).is_some());
+        assert_eq!(new.get(info, None), old.get(info, None));
+
+        let reference = "io.k8s.api.authentication.v1.BoundObjectReference";
+        assert!(!old.get(reference, Some("kind")).unwrap().contains("Webhook"));
+        assert!(new.get(reference, Some("kind")).unwrap().contains("Webhook"));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::fmt::{self, Write};
 
-use knarr_api_core::FeatureGate;
+use knarr_api_core::{FeatureGate, GateState, KubernetesVersion};
 use knarr_json_core::{Map, Str, Value, json};
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use spin::Once;
@@ -273,7 +273,7 @@ struct Seed<'c, 's, 'a> {
 impl<'de> DeserializeSeed<'de> for Seed<'_, '_, '_> {
     type Value = Value;
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<Value, D::Error> {
-        match self.cx.source.filter(|source| is_decoded(self.shape, source)) {
+        match self.cx.source.filter(|source| is_decoded(self.cx.schema, self.shape, source)) {
             Some(source) => input.deserialize_ignored_any(IgnoredAny).map(|_| source.clone()),
             None => input.deserialize_any(self),
         }
@@ -281,9 +281,9 @@ impl<'de> DeserializeSeed<'de> for Seed<'_, '_, '_> {
 }
 
 /// Whether decoding would only copy the value.
-fn is_decoded(shape: &Shape, value: &Value) -> bool {
+fn is_decoded(schema: &Schema, shape: &Shape, value: &Value) -> bool {
     match (shape, value) {
-        (Shape::Ref(id), Value::Object(object)) => Stage::Complete.is_reached(*id, object),
+        (Shape::Ref(id), Value::Object(object)) => Stage::Complete.is_reached(schema, *id, object),
         (Shape::Json(kind), _) => *kind != JsonKind::Free,
         _ => false,
     }
@@ -536,11 +536,13 @@ fn decode_object<'de, A: MapAccess<'de>>(
 const GATES_OF_STRATEGIES: [&str; 3] =
     ["ContainerStopSignals", "CrossNamespaceVolumeDataSource", "ImageVolumeWithDigest"];
 
-/// The gates whose fields are dropped silently, as upstream drops them by default.
+/// The gates that are not implemented. Their fields are dropped silently, as upstream drops them by
+/// default in every version.
 fn gates_off() -> &'static [&'static str] {
     static GATES_OFF: Once<Vec<&str>> = Once::new();
     GATES_OFF.call_once(|| {
-        let off = FeatureGate::all().filter(|gate| gate.is_off()).map(|gate| gate.name);
+        let gates = FeatureGate::all(KubernetesVersion::LATEST);
+        let off = gates.filter(|gate| gate.state == GateState::Missing).map(|gate| gate.name);
         off.filter(|name| !GATES_OF_STRATEGIES.contains(name)).collect()
     })
 }
@@ -595,22 +597,36 @@ fn go_type(schema: &Schema, shape: &Shape) -> String {
 mod tests {
     use super::*;
 
-    #[test]
-    fn every_gate_of_a_field_is_in_the_feature_gate_table() {
+    fn gates_of_fields() -> Vec<&'static str> {
         let words = include_str!("../data/types.txt").split_whitespace();
         let gates = words.filter_map(|word| word.strip_prefix("gate="));
-        let known: Vec<_> = FeatureGate::all().map(|gate| gate.name).collect();
-        let unknown: Vec<_> =
-            gates.flat_map(|gates| gates.split(',')).filter(|it| !known.contains(it)).collect();
+        gates.flat_map(|gates| gates.split(',')).collect()
+    }
+
+    #[test]
+    fn every_gate_of_a_field_is_in_the_feature_gate_table() {
+        let known = Vec::from_iter(FeatureGate::all(KubernetesVersion::LATEST).map(|it| it.name));
+        let mut unknown = gates_of_fields();
+        unknown.retain(|gate| !known.contains(gate));
         assert!(unknown.is_empty(), "add rows to feature_gates.txt: {unknown:?}");
     }
 
     #[test]
-    fn only_fields_of_unimplemented_gates_that_are_off_by_default_are_dropped() {
-        for gate in ["CoordinatedLeaderElection", "GenericWorkload", "VolumeLimitScaling"] {
+    fn no_field_is_dropped_that_upstream_keeps_by_default() {
+        let used = gates_of_fields();
+        for gate in KubernetesVersion::ALL.into_iter().flat_map(FeatureGate::all) {
+            let is_dropped = gate.state == GateState::Missing && used.contains(&gate.name);
+            let is_default = gate.default == Some(true);
+            assert!(!(is_dropped && is_default), "implement or refuse the fields of {}", gate.name);
+        }
+    }
+
+    #[test]
+    fn only_fields_of_unimplemented_gates_are_dropped() {
+        for gate in ["CoordinatedLeaderElection", "GenericWorkload", "H2CContainerProbe"] {
             assert!(gates_off().contains(&gate), "{gate}");
         }
-        for gate in ["EnvFiles", "MaxUnavailableStatefulSet", "ContainerCheckpoint"] {
+        for gate in ["EnvFiles", "MaxUnavailableStatefulSet", "VolumeLimitScaling"] {
             assert!(!gates_off().contains(&gate), "{gate}");
         }
     }

@@ -23,7 +23,7 @@ impl Schema {
     }
 
     fn default_object(&self, id: TypeId, object: &mut Map, added: &mut usize) {
-        if *added > MAX_DEFAULTED_BYTES || Stage::Complete.is_reached(id, object) {
+        if *added > MAX_DEFAULTED_BYTES || Stage::Complete.is_reached(self, id, object) {
             return;
         }
         *added += self.table(id).rules.apply(id, object);

@@ -23,7 +23,7 @@ impl Schema {
 
     fn normalize_to(&self, stage: Stage, id: TypeId, tree: &mut Value) {
         let Value::Object(entries) = tree else { return };
-        if stage.is_reached(id, entries) {
+        if stage.is_reached(self, id, entries) {
             return;
         }
 
@@ -45,7 +45,7 @@ impl Schema {
                 entries.insert(field.key(), value);
             }
         }
-        stage.mark(id, entries);
+        stage.mark(self, id, entries);
     }
 
     /// The value to serialize for a field, if any.
@@ -93,7 +93,7 @@ impl Schema {
 }
 
 /// Whether an absent field is known to stay absent. It saves a lookup for most fields.
-fn is_optional(field: &Field) -> bool {
+pub(crate) fn is_optional(field: &Field) -> bool {
     match field.presence {
         Presence::Pointer | Presence::Given => true,
         Presence::OmitEmpty => {

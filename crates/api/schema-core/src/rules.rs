@@ -4,9 +4,10 @@ use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
+use knarr_api_core::{Feature, Features};
 use knarr_json_core::{Map, Value};
 
-use crate::table::{BUILTIN, Presence, Schema, Shape, Text, TypeId};
+use crate::table::{BUILTIN, Presence, Schema, Shape, Text, TypeId, rows};
 
 mod computed;
 
@@ -89,18 +90,19 @@ enum Test {
 
 impl Rules {
     /// Parses the built-in rules; `schema` holds the types they name.
-    pub(crate) fn builtin(schema: &Schema) -> Rules {
+    pub(crate) fn builtin(schema: &Schema, features: Features) -> Rules {
         let mut by_type: BTreeMap<TypeId, Vec<Rule>> = BTreeMap::new();
         let mut package = "";
         let mut id = TypeId::builtin(0);
 
-        for line in DEFAULTS.lines() {
+        for line in rows(DEFAULTS, schema.version()).map(|row| row.text) {
             if let Some(name) = line.strip_prefix("package ") {
                 package = name;
             } else if let Some(name) = line.strip_prefix("type ") {
                 let name = format!("{package}.{name}");
                 id = schema.type_id(&name).expect("defaults name types of the table");
-            } else if let Some(rule) = line.strip_prefix(' ') {
+            } else if let Some(rule) = line.strip_prefix(' ').and_then(|it| in_effect(it, features))
+            {
                 by_type.entry(id).or_default().push(parse_rule(rule, schema, id));
             }
         }
@@ -146,6 +148,13 @@ impl Rules {
         }
         added_bytes
     }
+}
+
+/// A rule without its `unless GATE`; `None` if that gate is enabled.
+fn in_effect(line: &'static str, features: Features) -> Option<&'static str> {
+    let Some((rule, gate)) = line.split_once(" unless ") else { return Some(line) };
+    let gate = Feature::of_gate(gate).expect("defaults name switchable gates");
+    (!features.has(gate)).then_some(rule)
 }
 
 fn types_reaching_defaults(schema: &Schema, by_type: &BTreeMap<TypeId, Vec<Rule>>) -> Vec<bool> {

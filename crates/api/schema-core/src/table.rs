@@ -10,9 +10,11 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use knarr_api_core::{Features, KubernetesVersion, VersionedRow};
 use knarr_json_core::Str;
 
 use crate::custom::{CustomType, custom_type_name};
+use crate::normalize::is_optional;
 use crate::rules::Rules;
 use crate::validation::Validator;
 
@@ -51,6 +53,8 @@ pub struct Schema {
 
 #[derive(Debug)]
 struct Builtin {
+    /// `None` if it has the types of every version.
+    version: Option<KubernetesVersion>,
     table: Table,
     by_name: BTreeMap<String, TypeId>,
     kinds: BTreeMap<(Text, Text, Text), TypeId>,
@@ -209,18 +213,39 @@ pub enum ListKind {
 }
 
 impl Schema {
-    /// The table of every built-in type; parses the text, a few milliseconds, once per process.
+    /// The types and fields of every Kubernetes version, for code that must lose nothing of an
+    /// object from any of them. Where versions differ, it follows the latest.
+    ///
+    /// Parsing the table takes a few milliseconds, so callers keep the result.
     pub fn builtin() -> Schema {
-        let mut schema = Schema::parse(TYPES);
-        let rules = Rules::builtin(&schema);
-        Arc::get_mut(&mut schema.builtin).expect("it has no clone yet").table.rules = rules;
-        schema
+        parse(TYPES, None).with_defaults(Features::default())
+    }
+
+    /// Exactly the types and fields of one version, with its default feature gates.
+    pub fn of_version(version: KubernetesVersion) -> Schema {
+        Schema::enabled(Features::of(version))
+    }
+
+    /// Like [`Self::of_version`], with the defaulting rules of these feature gates.
+    pub fn enabled(features: Features) -> Schema {
+        parse(TYPES, Some(features.version())).with_defaults(features)
     }
 
     /// Parses a schema without defaults from text in the built-in table's format. Panics on invalid
     /// text.
     pub fn parse(text: &'static str) -> Schema {
-        parse(text)
+        parse(text, None)
+    }
+
+    fn with_defaults(mut self, features: Features) -> Schema {
+        let rules = Rules::builtin(&self, features);
+        Arc::get_mut(&mut self.builtin).expect("it has no clone yet").table.rules = rules;
+        self
+    }
+
+    /// The version of the built-in types; `None` if it has those of every version.
+    pub fn version(&self) -> Option<KubernetesVersion> {
+        self.builtin.version
     }
 
     /// The type with this OpenAPI name.
@@ -334,17 +359,42 @@ impl Field {
     }
 }
 
-fn parse(text: &'static str) -> Schema {
-    let by_name = declare(text);
+/// The rows of a table that one version has, or all of them.
+pub(crate) fn rows(
+    text: &'static str,
+    version: Option<KubernetesVersion>,
+) -> impl Iterator<Item = VersionedRow> + Clone {
+    VersionedRow::all(text).filter(move |row| version.is_none_or(|version| row.is_in(version)))
+}
+
+fn parse(text: &'static str, version: Option<KubernetesVersion>) -> Schema {
+    let by_name = declare(rows(text, version));
     let mut types: Vec<TypeDef> = Vec::with_capacity(by_name.len());
     let mut package = "";
-    for line in text.lines() {
-        if let Some(field) = line.strip_prefix(' ') {
-            let owner = types.last_mut().expect("a field line follows its type line");
-            owner.fields.push(parse_field(field, package, &by_name));
-        } else if let Some(rest) = line.strip_prefix("type ") {
-            types.push(parse_type(rest, package));
-        } else if let Some(rest) = line.strip_prefix("package ") {
+    let mut owner_versions = None;
+
+    // A type or field that changed has consecutive rows, and the last one replaces the others.
+    for row in rows(text, version) {
+        if let Some(line) = row.text.strip_prefix(' ') {
+            let fields = &mut types.last_mut().expect("a field line follows its type line").fields;
+            let mut field = parse_field(line, package, &by_name);
+
+            let is_changed = fields.pop_if(|previous| previous.name == field.name).is_some();
+            let is_in_some_versions = version.is_none() && owner_versions != Some(row.versions);
+            if is_in_some_versions && !is_changed && !is_optional(&field) {
+                // Normalizing must not add it to an object of a version that lacks it.
+                field.presence = Presence::Pointer;
+            }
+            fields.push(field);
+        } else if let Some(rest) = row.text.strip_prefix("type ") {
+            let def = parse_type(rest, package);
+            let changed = types.pop_if(|previous| previous.name == def.name);
+
+            let (first, last) = row.versions;
+            let earlier = changed.and(owner_versions);
+            owner_versions = Some((earlier.map_or(first, |(first, _)| first), last));
+            types.push(def);
+        } else if let Some(rest) = row.text.strip_prefix("package ") {
             package = rest;
         }
     }
@@ -357,18 +407,19 @@ fn parse(text: &'static str) -> Schema {
     let kinds = kinds.collect();
 
     let table = Table { types, rules: Rules::default() };
-    let builtin = Arc::new(Builtin { table, by_name, kinds });
+    let builtin = Arc::new(Builtin { version, table, by_name, kinds });
     Schema { builtin, custom: BTreeMap::new(), custom_by_name: BTreeMap::new() }
 }
 
 /// Assigns type ids in file order first, so that fields may refer to later types.
-fn declare(text: &str) -> BTreeMap<String, TypeId> {
+fn declare(rows: impl Iterator<Item = VersionedRow>) -> BTreeMap<String, TypeId> {
     let mut names = BTreeMap::new();
     let mut package = "";
-    for line in text.lines() {
+    for line in rows.map(|row| row.text) {
         if let Some(rest) = line.strip_prefix("type ") {
             let name = rest.split(' ').next().unwrap_or_default();
-            names.insert(format!("{package}.{name}"), TypeId::builtin(names.len() as u32));
+            let id = TypeId::builtin(names.len() as u32);
+            names.entry(format!("{package}.{name}")).or_insert(id);
         } else if let Some(rest) = line.strip_prefix("package ") {
             package = rest;
         }

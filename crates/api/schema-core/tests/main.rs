@@ -7,3 +7,4 @@ mod golden;
 mod grow;
 mod laws;
 mod protobuf;
+mod versions;

@@ -1,4 +1,4 @@
-//! Defaults that depend on a switchable feature gate, and so cannot be in `defaults.txt`.
+//! Defaults that a switchable feature gate adds, and so cannot be in `defaults.txt`.
 
 use knarr_api_core::Feature;
 use knarr_apiserver_context_core::Context;

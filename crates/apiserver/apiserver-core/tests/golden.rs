@@ -103,7 +103,8 @@ impl Player {
                 String::new()
             }
             "FEATURES" => {
-                self.cluster = Cluster::with_features(knarr_api_core::Features::ALL);
+                let version = knarr_api_core::KubernetesVersion::DEFAULT;
+                self.cluster = Cluster::with_features(knarr_api_core::Features::ALL.at(version));
                 String::new()
             }
             "GATE" => {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use knarr_api_core::KubernetesVersion;
 use knarr_apiserver_core::{Views, openapi_document};
 use knarr_schema_core::{Schema, openapi_v2};
 
@@ -13,7 +14,8 @@ const GROUPS: [&str; 4] =
 
 #[test]
 fn openapi_operations_match_upstream() {
-    let document = openapi_document(&Views::new(Schema::builtin()), "openapi/v2").unwrap();
+    let views = Views::new(Schema::of_version(KubernetesVersion::DEFAULT));
+    let document = openapi_document(&views, "openapi/v2").unwrap();
     let document = openapi_v2(document);
 
     let mut ours = BTreeSet::new();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use knarr_api_core::KubernetesVersion;
 use knarr_apiserver_core::{Body, Method, Views, openapi_document};
 use knarr_json_core::{Value, json};
 use knarr_schema_core::Schema;
@@ -28,7 +29,8 @@ fn collect_parameters<'a>(value: &'a Value, names: &mut BTreeSet<&'a str>) {
 }
 
 fn core_document() -> Value {
-    openapi_document(&Views::new(Schema::builtin()), "openapi/v3/api/v1").unwrap()
+    let views = Views::new(Schema::of_version(KubernetesVersion::DEFAULT));
+    openapi_document(&views, "openapi/v3/api/v1").unwrap()
 }
 
 fn targets() -> Vec<(Method, String)> {

@@ -4,7 +4,7 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use knarr_api_core::{Catalog, Features};
+use knarr_api_core::{Catalog, Features, KubernetesVersion};
 use knarr_apiserver_core::{Method, Unreadable, canonical, needs_conversion};
 use knarr_json_core::{Value, json};
 use knarr_schema_core::Schema;
@@ -92,7 +92,7 @@ fn send(cluster: &mut Cluster, method: Method, path: &str, body: &Value) -> Stri
 fn assert_all_served(is_converted: fn(&Catalog, &[u8]) -> bool) {
     let catalog = Catalog::storable();
     let schema = Schema::builtin();
-    let mut cluster = Cluster::with_features(Features::ALL);
+    let mut cluster = Cluster::with_features(Features::ALL.at(KubernetesVersion::DEFAULT));
 
     for fixture in Fixture::all().iter().filter(|it| !it.is_unsupported()) {
         let mut value = fixture.stored.clone();

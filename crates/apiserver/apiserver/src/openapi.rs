@@ -12,7 +12,7 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
-use knarr_api_core::Catalog;
+use knarr_api_core::{Catalog, KubernetesVersion};
 use knarr_apiserver_core::{OPENAPI_V2_PROTOBUF, Views, openapi_document};
 use knarr_descriptions::Descriptions;
 use knarr_schema_core::{merge_document, openapi_v2, openapi_v2_protobuf};
@@ -70,7 +70,8 @@ fn build_on_own_thread(views: &Views, path: &str) -> Option<Vec<u8>> {
 /// Makes a document, compressed as it is written, so that it is never whole in memory twice.
 fn build_document(views: &Views, path: &str) -> Option<Vec<u8>> {
     let mut document = openapi_document(views, path)?;
-    let descriptions = Descriptions::unpack();
+    let version = views.schema.version().unwrap_or(KubernetesVersion::LATEST);
+    let descriptions = Descriptions::unpack(version);
     knarr_schema_core::describe(&mut document, |name, field| descriptions.get(name, field));
     drop(descriptions);
 
@@ -99,13 +100,18 @@ fn unpack(packed: &[u8]) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use knarr_api_core::Features;
     use knarr_json_core::Value;
     use knarr_schema_core::Schema;
 
     use super::*;
 
     fn document(path: &str) -> Value {
-        let views = Views::new(Schema::builtin());
+        document_of(KubernetesVersion::DEFAULT, path)
+    }
+
+    fn document_of(version: KubernetesVersion, path: &str) -> Value {
+        let views = Views::with_features(Schema::of_version(version), Features::of(version));
         let bytes = Documents::default().get(&views, path).expect("it is served");
         serde_json::from_slice(&bytes).expect("it is JSON")
     }
@@ -127,6 +133,17 @@ mod tests {
         assert_eq!(spec["allOf"][0]["$ref"], target);
         let list = properties(&apps, "io.k8s.api.apps.v1.DeploymentList");
         assert!(list["kind"]["description"].is_string());
+    }
+
+    #[test]
+    fn fields_and_their_descriptions_are_those_of_the_served_version() {
+        let field = |version| {
+            let core = document_of(version, "openapi/v3/api/v1");
+            properties(&core, "io.k8s.api.core.v1.NodeSystemInfo")["runningInUserNamespace"].clone()
+        };
+
+        assert_eq!(field(KubernetesVersion::V1_36), Value::Null);
+        assert!(field(KubernetesVersion::V1_37)["description"].is_string());
     }
 
     #[test]

@@ -194,7 +194,7 @@ impl Server {
 
         let server = Arc::new(Self {
             store,
-            views: RwLock::new(Arc::new(Views::with_features(Schema::builtin(), features))),
+            views: RwLock::new(Arc::new(Views::with_features(Schema::enabled(features), features))),
             config: access.config.clone(),
             tokens,
             ready: AtomicBool::new(false),

@@ -6,11 +6,11 @@ use knarr_api_core::{FeatureGate, Features};
 
 use crate::{Page, component};
 
-/// A sample for each gate in upstream's list.
+/// A sample for each gate that the Kubernetes version has.
 #[must_use]
 pub fn feature_gates_page(features: Features) -> String {
     let mut page = Page::default();
-    for gate in FeatureGate::all().filter(|gate| gate.default.is_some()) {
+    for gate in FeatureGate::all(features.version()).filter(|gate| gate.default.is_some()) {
         let stage = if gate.stage == "GA" { String::new() } else { gate.stage.to_uppercase() };
         let is_enabled = u8::from(gate.is_enabled(features));
         page.sample(component::kubernetes_feature_enabled, &[gate.name, &stage], is_enabled);
@@ -20,7 +20,7 @@ pub fn feature_gates_page(features: Features) -> String {
 
 #[cfg(test)]
 mod tests {
-    use knarr_api_core::Feature;
+    use knarr_api_core::{Feature, KubernetesVersion};
 
     use super::*;
 
@@ -35,5 +35,20 @@ mod tests {
         ] {
             assert!(page.contains(sample), "{sample}\n{page}");
         }
+        assert!(!page.contains("HPAGeneration"), "{page}");
+    }
+
+    #[test]
+    fn samples_are_those_of_the_served_version() {
+        let page = feature_gates_page(Features::of(KubernetesVersion::V1_37));
+        for sample in [
+            r#"{name="HPAScaleToZero",stage="BETA"} 1"#,
+            r#"{name="HPAGeneration",stage="BETA"} 1"#,
+            r#"{name="ClusterTrustBundle",stage=""} 1"#,
+            r#"{name="MemoryQoS",stage="BETA"} 0"#,
+        ] {
+            assert!(page.contains(sample), "{sample}\n{page}");
+        }
+        assert!(!page.contains("SidecarContainers"), "{page}");
     }
 }

@@ -6,7 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api_core::{Feature, Features, kubernetes_version};
+use knarr_api_core::{Feature, Features};
 use knarr_json_core::{Value, json};
 
 const GROUP: &str = "config.k8s.io";
@@ -151,8 +151,8 @@ impl Process {
     fn statusz(&self, component: Component, now: Timestamp) -> (String, Value) {
         let started = self.started.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
         let uptime = now.duration_since(self.started).as_secs().max(0);
-        let binary = &kubernetes_version!()[1..];
-        let emulated = kubernetes_version!(short);
+        let binary = self.features.version().release().trim_start_matches('v');
+        let emulated = self.features.version().to_string();
 
         let flagz = self.enabled().filter(|path| *path == "/flagz");
         let mut paths: Vec<&str> = component.paths.split(' ').chain(flagz).collect();

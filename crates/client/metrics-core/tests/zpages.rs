@@ -1,7 +1,7 @@
 //! `/statusz` and `/flagz`. Field names and status codes are those of upstream's `v1beta1`.
 
 use jiff::Timestamp;
-use knarr_api_core::{Feature, Features, kubernetes_version};
+use knarr_api_core::{Feature, Features, KubernetesVersion, kubernetes_version};
 use knarr_json_core::{Value, json};
 use knarr_metrics_core::zpages::{Component, Process, ZPage};
 
@@ -28,6 +28,12 @@ fn structured_pages_have_upstream_fields() {
     assert_eq!(statusz["uptimeSeconds"], 3725);
     assert_eq!(statusz["emulationVersion"], kubernetes_version!(short));
     assert_eq!(statusz["paths"], json!(["/flagz", "/metrics", "/proxyMode"]));
+}
+
+#[test]
+fn statusz_shows_the_served_version() {
+    let page = get(Features::of(KubernetesVersion::V1_37), "/statusz", "").unwrap();
+    assert!(page.body.contains("Binary version: 1.37.0\nEmulation version: 1.37\n"), "{page:?}");
 }
 
 #[test]

@@ -72,7 +72,7 @@ pub mod volume_protection;
 
 use alloc::vec::Vec;
 
-use knarr_api_core::{Feature, Features};
+use knarr_api_core::Features;
 use knarr_reconcile_core::{Config, Controller};
 
 /// All controllers. The garbage collector and the namespace controller watch one version of each
@@ -150,19 +150,12 @@ pub fn enabled_controllers(config: &Config) -> Vec<Controller> {
 
 /// The controllers whose feature gate is enabled and whose resource is served.
 fn gated(features: Features) -> impl Iterator<Item = Controller> {
-    let controllers = [
-        (
-            [Feature::ClusterTrustBundle, Feature::ClusterTrustBundleApi],
-            cluster_trust_bundle_publisher::controller(),
-        ),
-        (
-            [Feature::PodCertificateRequest, Feature::PodCertificateRequestApi],
-            pod_certificate_request_cleaner::controller(),
-        ),
-    ];
+    let bundles = features.preferred("clustertrustbundles");
+    let requests = features.preferred("podcertificaterequests");
 
-    let enabled = controllers
-        .into_iter()
-        .filter(move |(needs, _)| needs.iter().all(|feature| features.has(*feature)));
-    enabled.map(|(_, controller)| controller)
+    let controllers = [
+        bundles.map(cluster_trust_bundle_publisher::controller),
+        requests.map(pod_certificate_request_cleaner::controller),
+    ];
+    controllers.into_iter().flatten()
 }

@@ -4,26 +4,25 @@
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use knarr_api_core::{Feature, Resource};
+use knarr_api_core::Resource;
 use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
 
 use crate::api;
 
-const REQUESTS: Resource = Resource::new(Feature::API_VERSION, "podcertificaterequests");
 const LIFETIME: Duration = Duration::from_secs(15 * 60);
 
-/// The controller's definition.
-pub fn controller() -> Controller {
+/// The controller's definition, for the served version of PodCertificateRequests.
+pub fn controller(requests: Resource) -> Controller {
     Controller {
         name: "podcertificaterequest-cleaner-controller",
         user: "system:serviceaccount:kube-system:podcertificaterequestcleaner",
-        watches: Vec::from([Watch::new(REQUESTS, Wake::Itself)]),
+        watches: Vec::from([Watch::new(requests, Wake::Itself)]),
         reconcile,
     }
 }
 
 fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(request) = cache.get(REQUESTS, &key.object) else { return Plan::none() };
+    let Some(request) = cache.get(key.resource, &key.object) else { return Plan::none() };
     let tree = request.tree();
     let metadata = api::Object(&tree).metadata();
     let created = metadata.creation_timestamp();
@@ -33,6 +32,6 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 
     match Duration::try_from(end.duration_since(ctx.now)) {
         Ok(left) if !left.is_zero() => Plan::none().again_after(left),
-        _ => Plan::writes([Write::delete(REQUESTS, request)].into()),
+        _ => Plan::writes([Write::delete(key.resource, request)].into()),
     }
 }

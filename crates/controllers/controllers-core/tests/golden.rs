@@ -1,5 +1,7 @@
 //! Golden scripts: cluster state in, each controller's writes out.
 
+use knarr_api_core::Resource;
+use knarr_controllers_core::{cluster_trust_bundle_publisher, pod_certificate_request_cleaner};
 use knarr_reconcile_core::Controller;
 
 use crate::sim;
@@ -11,8 +13,10 @@ pub fn named(name: &str) -> Vec<Controller> {
             ..Default::default()
         });
     if name != "all" {
-        controllers.push(knarr_controllers_core::cluster_trust_bundle_publisher::controller());
-        controllers.push(knarr_controllers_core::pod_certificate_request_cleaner::controller());
+        let beta = |plural| Resource::new("certificates.k8s.io/v1beta1", plural);
+        controllers.push(cluster_trust_bundle_publisher::controller(beta("clustertrustbundles")));
+        controllers
+            .push(pod_certificate_request_cleaner::controller(beta("podcertificaterequests")));
     }
     controllers.retain(|it| it.name == name || name == "all");
     assert!(!controllers.is_empty(), "no controller {name}");

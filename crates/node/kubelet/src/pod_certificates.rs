@@ -7,7 +7,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_api_core::{Feature, ObjectKey, Resource, encoded};
+use knarr_api_core::{ObjectKey, Resource, encoded};
 use knarr_client::{Backoff, ClientError};
 use knarr_json_core::Value;
 use knarr_kubelet_core::pod_certificates::{Credential, Outcome, PrivateKey, outcome, request};
@@ -21,7 +21,7 @@ use crate::agent::{Node, blocking};
 use crate::secret_configmap_manager::{ACCOUNTS, CachedObject, publish, seed, watch_selected};
 use crate::{NODES, node_status, pod_key};
 
-const REQUESTS: Resource = Resource::new(Feature::API_VERSION, "podcertificaterequests");
+const REQUESTS: Resource = Resource::new("certificates.k8s.io/v1beta1", "podcertificaterequests");
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(60);
 /// How long a signer may take before a FailedMount Event is recorded.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::json::items;
-use knarr_api_core::{Catalog, Feature, Features, Method, Reason, Resource};
+use knarr_api_core::{Catalog, Features, Method, OptionalResource, Reason, Resource};
 use knarr_apiserver::Server;
 use knarr_client::{Client, ClientError};
 use knarr_controller_manager::{ControllerManager, Gauges, Lease, lead};
@@ -32,10 +32,9 @@ pub fn config(root_ca: &str, cluster_cidrs: &[Cidr], base: Config) -> Config {
 /// Completes `config` with what a remote API server serves: its optional resources are added, and
 /// the kinds that it lacks are removed, or the garbage collector would wait for them for ever.
 pub async fn discover(client: &Client, mut config: Config) -> Result<Config, ClientError> {
+    let versions = BTreeSet::from_iter(Catalog::storable().kinds().map(|kind| kind.api_version()));
     let mut served = BTreeSet::new();
-    let every_kind = kinds(Features::ALL);
-    for version in every_kind.iter().map(|kind| kind.resource.api_version).collect::<BTreeSet<_>>()
-    {
+    for version in &versions {
         let path = format!("/{}/{version}", if version == "v1" { "api" } else { "apis" });
         let body =
             match client.send(Method::Get, &path, "application/json", Default::default()).await {
@@ -45,15 +44,20 @@ pub async fn discover(client: &Client, mut config: Config) -> Result<Config, Cli
 
         let list: knarr_json_core::Value = serde_json::from_slice(&body).unwrap_or_default();
         let names = items(&list, "/resources").filter_map(|resource| resource["name"].as_str());
-        served.extend(names.map(|name| (version, name.to_owned())));
+        served.extend(names.map(|name| (version.as_str(), name.to_owned())));
     }
 
     let is_served = |version, plural: &str| served.contains(&(version, plural.to_owned()));
-    for (plural, _, api) in Feature::RESOURCES {
-        config.features = config.features.with(api, is_served(Feature::API_VERSION, plural));
+
+    // The garbage collector follows the API server's gates, whatever this process's are.
+    let mut remote = Features::ALL;
+    for optional in OptionalResource::all() {
+        let is_served = is_served(optional.resource.api_version, optional.resource.plural);
+        remote = remote.with_resource(optional, is_served);
+        config.features = config.features.with_resource(optional, is_served);
     }
 
-    config.kinds = kinds(config.features);
+    config.kinds = kinds(remote);
     config.kinds.retain(|kind| is_served(kind.resource.api_version, kind.resource.plural));
     Ok(config)
 }

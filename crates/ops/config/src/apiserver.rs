@@ -105,6 +105,7 @@ impl ApiServerLoader {
 
     /// Reads and validates the files.
     pub fn load(&self, advertise: SocketAddr, ranges: &Ranges) -> Result<ServerConfig, Fatal> {
+        crate::feature_gates::warn_of_ineffective(self.features);
         runtime_config::warn_of_unserved(self.features);
         let tokens = self.pki.token_policy();
         let (access, authentication) = self.access.read(&tokens.issuers)?;

@@ -3,7 +3,8 @@
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use knarr_api_core::{Feature, FeatureGate, Features, GateState};
+use knarr_api_core::{Feature, FeatureGate, Features, GateState, KubernetesVersion};
+use tracing::warn;
 
 const ID: &str = "feature_gates";
 
@@ -11,6 +12,7 @@ const ID: &str = "feature_gates";
 /// flag.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FeatureGates {
+    /// The settings, at the default version. [`Features::at`] moves them to the cluster's.
     pub enabled: Features,
 }
 
@@ -27,7 +29,7 @@ impl Args for FeatureGates {
             return command;
         }
         let help = "Feature gates to enable or disable";
-        let names = Feature::GATES.map(|(name, _)| name).join(", ");
+        let names = Vec::from_iter(Feature::GATES.iter().map(|(name, _)| *name)).join(", ");
         let more = "Other gates of Kubernetes are accepted with the value that knarr implements.";
         let arg = Arg::new(ID).long("feature-gates").value_name("NAME=BOOL").value_delimiter(',');
         let arg = arg.help(help).long_help(format!("{help}.\n\nSwitchable: {names}. {more}"));
@@ -44,9 +46,7 @@ impl FromArgMatches for FeatureGates {
         let entries = matches.get_many::<Entry>(ID).into_iter().flatten().flatten();
         let enabled =
             entries.fold(Features::default(), |features, (gate, on)| features.with(*gate, *on));
-        if enabled.has(Feature::ClusterTrustBundleProjection)
-            && !enabled.has(Feature::ClusterTrustBundle)
-        {
+        if enabled.ineffective_gates().any(|gate| gate == Feature::ClusterTrustBundleProjection) {
             let message =
                 "--feature-gates: ClusterTrustBundleProjection needs ClusterTrustBundle=true";
             return Err(clap::Error::raw(ErrorKind::ValueValidation, message));
@@ -57,6 +57,14 @@ impl FromArgMatches for FeatureGates {
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         *self = Self::from_arg_matches(matches)?;
         Ok(())
+    }
+}
+
+/// Logs the gates that `--feature-gates` enables and the cluster's version does not have.
+pub fn warn_of_ineffective(features: Features) {
+    let version = features.version();
+    for gate in features.ineffective_gates().map(Feature::gate) {
+        warn!("the feature gate {gate} has no effect, as Kubernetes {version} does not have it");
     }
 }
 
@@ -79,8 +87,9 @@ pub(crate) fn go_bool(text: &str) -> Result<bool, String> {
     }
 }
 
+/// The gates of every version, as flags are parsed before the version is known.
 fn gates() -> impl Iterator<Item = FeatureGate> {
-    FeatureGate::all().filter(|gate| gate.state != GateState::Marker)
+    FeatureGate::all(KubernetesVersion::LATEST).filter(|gate| gate.state != GateState::Marker)
 }
 
 fn parse(entry: &str) -> Result<Entry, String> {
@@ -142,6 +151,15 @@ mod tests {
     }
 
     #[test]
+    fn gates_of_every_version_are_accepted() {
+        for entry in ["GangScheduling=false", "AnyVolumeDataSource=true", "EtcdRangeStream=true"] {
+            assert_eq!(parse(entry), Ok(None), "{entry}");
+        }
+        assert_eq!(parse("HPAGeneration=false"), Ok(Some((Feature::HpaGeneration, false))));
+        assert!(refusal("H2CContainerProbe=true").contains("does not implement"));
+    }
+
+    #[test]
     fn every_component_accepts_feature_gates() {
         let parse = |command: &str, gates: &str| {
             knarr::check_arguments(format!("knarr {command} --feature-gates {gates}").split(' '))
@@ -163,7 +181,9 @@ mod tests {
         let gates = "ClusterTrustBundle=true,PodCertificateRequest=true,ClusterTrustBundle=false";
         let up: crate::local::UpFlags =
             crate::test_support::parse(["knarr", "up", "--feature-gates", gates]).unwrap();
-        let expected = Features::default().with(Feature::PodCertificateRequest, true);
+        let expected = Features::default()
+            .with(Feature::ClusterTrustBundle, false)
+            .with(Feature::PodCertificateRequest, true);
         assert_eq!(up.server.feature_gates.enabled, expected);
         assert_eq!(up.node.feature_gates.enabled, expected);
         assert!(expected.has(Feature::ApiResponseCompression));

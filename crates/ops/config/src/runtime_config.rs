@@ -1,7 +1,7 @@
 //! `--runtime-config`: switches the optional resources, and accepts other entries only if they
 //! describe what is served anyway.
 
-use knarr_api_core::{Catalog, Feature, Features};
+use knarr_api_core::{Catalog, Features, OptionalResource};
 use tracing::warn;
 
 use crate::feature_gates::go_bool;
@@ -25,10 +25,11 @@ impl ApiSetting {
             Some(true) if !is_enabled => {
                 Err(format!("knarr always serves {key}; remove the entry"))
             }
-            Some(false) if is_enabled => Err(format!(
-                "knarr does not serve {key}; only {} can be enabled",
-                Feature::API_VERSION
-            )),
+            Some(false) if is_enabled => {
+                let optional = OptionalResource::all().iter().filter(|it| !it.is_stable);
+                let keys = Vec::from_iter(optional.map(key_of)).join(", ");
+                Err(format!("knarr does not serve {key}; these can be enabled: {keys}"))
+            }
             _ => Ok(Self { key: key.to_owned(), is_enabled }),
         }
     }
@@ -61,49 +62,77 @@ fn is_served(key: &str) -> Result<Option<bool>, String> {
 }
 
 impl ServerFlags {
-    /// The enabled gates, and the optional resources that both they and `--runtime-config` enable.
+    /// The settings of `--feature-gates` and `--runtime-config`, at the default version.
     pub fn features(&self) -> Features {
-        served(self.feature_gates.enabled, &self.runtime_config)
+        with_settings(self.feature_gates.enabled, &self.runtime_config)
     }
 }
 
-/// The entry for a resource overrides that for its version.
-fn served(gates: Features, settings: &[ApiSetting]) -> Features {
-    let last = |key: &str| settings.iter().rfind(|it| it.key == key).map(|it| it.is_enabled);
-    Feature::RESOURCES.into_iter().fold(gates, |features, (plural, gate, api)| {
-        let setting = last(&format!("{}/{plural}", Feature::API_VERSION));
-        let is_enabled = setting.or(last(Feature::API_VERSION)) == Some(true);
-        features.with(api, is_enabled && gates.has(gate))
+fn key_of(optional: &OptionalResource) -> String {
+    format!("{}/{}", optional.resource.api_version, optional.resource.plural)
+}
+
+/// The entry for a resource overrides that for its version. An entry for a version that is always
+/// served changes nothing.
+fn with_settings(gates: Features, settings: &[ApiSetting]) -> Features {
+    let last = |key: &str| {
+        let setting = settings.iter().rfind(|it| it.key == key)?;
+        (is_served(key) == Ok(None)).then_some(setting.is_enabled)
+    };
+
+    OptionalResource::all().iter().fold(gates, |features, optional| {
+        let setting = last(&key_of(optional)).or_else(|| last(optional.resource.api_version));
+        setting.map_or(features, |is_enabled| features.with_resource(optional, is_enabled))
     })
 }
 
-/// Logs the resources whose gate is enabled without their API version.
+/// Logs the optional resources that only one of their gate and `--runtime-config` enables.
 pub(crate) fn warn_of_unserved(features: Features) {
-    for (resource, gate, api) in Feature::RESOURCES {
-        if features.has(gate) && !features.has(api) {
-            let flag = format!("--runtime-config={}=true", Feature::API_VERSION);
-            warn!(resource, "the feature gate {gate:?} serves its resource only with {flag}");
+    for optional in OptionalResource::all().iter().filter(|it| !it.is_stable) {
+        let resource = optional.resource.plural;
+        if features.has(optional.gate) && features.preferred(resource).is_none() {
+            let gate = optional.gate.gate();
+            let flag = format!("--runtime-config={}=true", optional.resource.api_version);
+            warn!(resource, "the feature gate {gate} serves its resource only with {flag}");
         }
+    }
+
+    for optional in features.ineffective_resources() {
+        let cause = match features.with(optional.gate, true).serves(optional) {
+            true => format!("the feature gate {} is disabled", optional.gate.gate()),
+            false => format!("Kubernetes {} does not have it", features.version()),
+        };
+        warn!("--runtime-config enables {}, but {cause}", key_of(optional));
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use knarr_api_core::{Feature, KubernetesVersion};
+
     use super::*;
 
     #[test]
     fn runtime_config_entries_must_match_the_served_apis() {
         let accepted = "api/ga=true api/beta=false api/alpha=false v1=true apps/v1 /v1/pods=true \
-                        batch/v1/jobs=true resource.k8s.io/v1beta2=false";
+                        batch/v1/jobs=true resource.k8s.io/v1beta2=false \
+                        resource.k8s.io/v1beta2=true storagemigration.k8s.io/v1=false \
+                        certificates.k8s.io/v1/clustertrustbundles=false";
         for entry in accepted.split(' ') {
             assert!(ApiSetting::parse(entry).is_ok(), "{entry}");
         }
         let refused = "api/all=true api/all=false api/beta=true apps/v1=false batch/v1/jobs=false \
-                       resource.k8s.io/v1beta2=true certificates.k8s.io/v1alpha1=true apps=true \
+                       resource.k8s.io/v1beta2/resourceclaims=true certificates.k8s.io/v1=false \
+                       certificates.k8s.io/v1alpha1=true apps=true \
                        certificates.k8s.io/v1beta1/others=true apps/v1=yes";
         for entry in refused.split(' ') {
             assert!(ApiSetting::parse(entry).is_err(), "{entry}");
         }
+    }
+
+    fn features(gates: Features, entries: &str) -> Features {
+        let settings: Result<Vec<_>, _> = entries.split(' ').map(ApiSetting::parse).collect();
+        with_settings(gates, &settings.unwrap())
     }
 
     #[test]
@@ -116,10 +145,26 @@ mod tests {
             ("@/clustertrustbundles=false @=true", false),
             ("@/clustertrustbundles=true @=false", true),
         ] {
-            let entries = entries.replace('@', Feature::API_VERSION);
-            let settings: Result<Vec<_>, _> = entries.split(' ').map(ApiSetting::parse).collect();
-            let features = served(gates, &settings.unwrap());
-            assert_eq!(features, gates.with(Feature::ClusterTrustBundleApi, expected), "{entries}");
+            let features = features(gates, &entries.replace('@', "certificates.k8s.io/v1beta1"));
+            assert_eq!(features.preferred("clustertrustbundles").is_some(), expected, "{entries}");
+            assert_eq!(features.preferred("podcertificaterequests"), None, "{entries}");
         }
+    }
+
+    #[test]
+    fn stable_resource_of_a_later_version_is_served_unless_it_is_disabled() {
+        for (entries, expected) in [
+            ("", Some("storagemigration.k8s.io/v1")),
+            ("@v1=false", None),
+            ("@v1=false @v1beta1=true", Some("storagemigration.k8s.io/v1beta1")),
+        ] {
+            let entries = entries.replace('@', "storagemigration.k8s.io/");
+            let features = features(Features::default(), &entries).at(KubernetesVersion::V1_37);
+            let served = features.preferred("storageversionmigrations");
+            assert_eq!(served.map(|it| it.api_version), expected, "{entries}");
+        }
+
+        let unchanged = features(Features::default(), "certificates.k8s.io/v1=true");
+        assert_eq!(unchanged, Features::default());
     }
 }

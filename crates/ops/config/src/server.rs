@@ -125,7 +125,7 @@ pub struct ServerFlags {
     pub(crate) max_mutating_requests_inflight: u32,
     /// API versions and resources to serve, as GROUP/VERSION[/RESOURCE]=BOOL.
     ///
-    /// Only certificates.k8s.io/v1beta1 can be switched; other entries must match what is served.
+    /// Only resources with a feature gate can be switched; other entries must match what is served.
     #[arg(long, value_name = "API=BOOL", value_delimiter = ',', value_parser = ApiSetting::parse)]
     #[arg(help_heading = "Control plane")]
     pub(crate) runtime_config: Vec<ApiSetting>,

@@ -183,7 +183,7 @@ impl Cluster {
     pub fn with_features(features: Features) -> Cluster {
         let mut cluster = Cluster {
             keyspace: Shared(Arc::new(Mutex::new(Keyspace::new())), Arc::default()),
-            views: Arc::new(Views::with_features(Schema::builtin(), features)),
+            views: Arc::new(Views::with_features(Schema::enabled(features), features)),
             config: Arc::new(Config {
                 features,
                 // The scripts forge a signature by zeroing its end.

@@ -29,7 +29,7 @@ fn schema() -> Schema {
 
     for line in include_str!("../../../../api/schema-core/data/types.txt").lines() {
         match Vec::from_iter(line.split(' '))[..] {
-            ["package", name] => {
+            ["package", name, ..] => {
                 let parts = Vec::from_iter(name.split('.'));
                 package = parts[parts.len() - 2..].join(".");
             }

@@ -10,7 +10,7 @@ use core::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::{Feature, pem};
+use knarr_api_core::pem;
 use knarr_json_core::{Value, json};
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::PodCertificateProjection;
@@ -114,7 +114,7 @@ pub fn request(
     let node = &node["metadata"];
     let account = &account["metadata"];
 
-    json!({"apiVersion": Feature::API_VERSION, "kind": "PodCertificateRequest",
+    json!({"apiVersion": "certificates.k8s.io/v1beta1", "kind": "PodCertificateRequest",
         "metadata": {"generateName": "req-",
             "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid}]},
         "spec": {"signerName": source.signer_name, "podName": name, "podUID": uid,
