@@ -96,6 +96,13 @@ spec:
 ---
 apiVersion: v1
 kind: Pod
+metadata: {name: crasher}
+spec:
+  containers:
+  - {name: main, image: 'busybox:1', command: [sh, -c, "exit 3"]}
+---
+apiVersion: v1
+kind: Pod
 metadata: {name: talker}
 spec:
   containers:
@@ -105,7 +112,8 @@ spec:
 #[test]
 fn node_enforces_storage_limits_log_rotation_and_pod_options() {
     alone(|machine| {
-        let up = machine.start(&format!("{UP} --container-log-max-size=100Ki"));
+        let flags = "--container-log-max-size=100Ki --max-container-restart-period=4s";
+        let up = machine.start(&format!("{UP} {flags}"));
         up.line("Ready", |line| line.starts_with("Ready"));
         machine.import("busybox");
         machine.wait("node/node-1", "jsonpath={.status.images[0].names[0]}");
@@ -130,6 +138,11 @@ fn node_enforces_storage_limits_log_rotation_and_pod_options() {
         let whole = "Pod ephemeral local storage usage exceeds the total limit of containers 5Mi. ";
         evicted(machine, "layer", whole);
         evicted(machine, "hosts", whole);
+
+        let waiting = ".status.containerStatuses[0].state.waiting.message";
+        eventually(PATIENCE, "the restart back-off is at its maximum", || {
+            machine.value("pod/crasher", waiting).starts_with("back-off 4s restarting")
+        });
 
         // An image that another process imports appears in the Node's status at once.
         machine.import("nginx");

@@ -38,7 +38,7 @@ pub use storage::{
     tokens, trust_bundles, volume_plugins, volumes,
 };
 pub use sync::{
-    Action, Decision, DriverMounts, EndpointState, Failure, FailureReason, ImageState, Observed,
-    OrFail, PodEndpoints, PodSyncState, Pull, PullOutcome, StepError, WrittenStatus, decide, grace,
-    has_conditions, probes, pulls, resize, status_patch, target_id,
+    Action, Decision, DriverMounts, EndpointState, Failure, FailureReason, ImageState,
+    MaxRestartPeriod, Observed, OrFail, PodEndpoints, PodSyncState, Pull, PullOutcome, StepError,
+    WrittenStatus, decide, grace, has_conditions, probes, pulls, resize, status_patch, target_id,
 };

@@ -13,6 +13,7 @@ use knarr_cri::{CgroupManager, Code, CriError, ImageService, RuntimeService};
 use knarr_informer::{Informers, Scope};
 use knarr_json_core::Value;
 use knarr_kubelet_core::ConfigError;
+use knarr_kubelet_core::MaxRestartPeriod;
 use knarr_kubelet_core::PodEndpoints;
 use knarr_kubelet_core::cloud_provider::CloudConfig;
 use knarr_kubelet_core::config::Paths;
@@ -130,6 +131,8 @@ pub struct NodeConfig {
     pub stop_pods: Option<watch::Receiver<bool>>,
     /// The time between renewals of the node lease: a multiple of [`crate::HEARTBEAT`].
     pub lease_interval: std::time::Duration,
+    /// The longest delay of CrashLoopBackOff.
+    pub max_restart_period: MaxRestartPeriod,
     /// The container log rotation policy.
     pub log_rotation: log_rotation::Policy,
     /// How long the log tails of removed containers are kept; zero keeps none.

@@ -75,6 +75,7 @@ pub use disk_health::DISK_CHECK_FILE;
 pub use docker_config::node_credentials;
 pub use facts::{FactSources, LookupQuery};
 pub use image_peers::ImagePeers;
+pub use knarr_kubelet_core::MaxRestartPeriod;
 pub use knarr_kubelet_core::cloud_provider::CloudConfig;
 pub use knarr_kubelet_core::cpu_manager::CpuManagerConfig;
 pub use knarr_kubelet_core::eviction::Config as EvictionConfig;

@@ -74,12 +74,12 @@ impl Worker {
         Self {
             observer: Observer::new(&node),
             images: PodImages::new(&node),
+            memory: PodSyncState::new(node.config.max_restart_period),
             node,
             admitted,
             allocated_generation: None,
             protected_sandbox: None,
             wakeup,
-            memory: PodSyncState::default(),
             failures: Failures::default(),
             tasks: ContainerTasks::new(),
             volumes: PodVolumes::default(),

@@ -150,6 +150,7 @@ impl Fixture {
             attach_timeout: Duration::from_millis(100),
             shutdown_grace_periods: Vec::new(),
             lease_interval: knarr_kubelet::HEARTBEAT,
+            max_restart_period: Default::default(),
             log_rotation: LogRotationPolicy { max_size: 1 << 20, max_files: 2 },
             log_tail_retention: Duration::ZERO,
             cluster_dns: Default::default(),

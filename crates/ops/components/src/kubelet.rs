@@ -582,6 +582,7 @@ pub(super) fn node_config(
         attach_timeout: ATTACH_TIMEOUT,
         shutdown_grace_periods: kubelet.shutdown_grace_periods,
         lease_interval: kubelet.lease_interval,
+        max_restart_period: kubelet.max_restart_period,
         log_rotation: kubelet.log_rotation,
         log_tail_retention: Duration::ZERO,
         cluster_dns: facts.cluster_dns,

@@ -8,6 +8,7 @@ use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::quantity::Quantity;
+use knarr_kubelet::MaxRestartPeriod;
 use knarr_pod_api_core::taint::Taint;
 use knarr_process::parse::duration_or_zero;
 
@@ -25,6 +26,11 @@ use crate::tls::TlsFlags;
 pub(super) fn bytes(text: &str) -> Result<i64, String> {
     let size: Result<Quantity, _> = text.parse();
     size.map(|size| size.value()).map_err(|error| error.to_string())
+}
+
+fn restart_period(text: &str) -> Result<MaxRestartPeriod, String> {
+    let period = MaxRestartPeriod::new(duration_or_zero(text)?);
+    period.ok_or_else(|| "must be between 1s and 300s".to_owned())
 }
 
 fn providers() -> [PossibleValue; 2] {
@@ -200,6 +206,10 @@ pub struct NodeFlags {
     #[arg(value_parser = clap::value_parser!(u16).range(2..))]
     #[arg(help_heading = "Containers")]
     pub(crate) container_log_max_files: u16,
+    /// Longest delay before a container in CrashLoopBackOff restarts, from 1s to 5m.
+    #[arg(long, default_value = "5m", value_parser = restart_period, value_name = "DURATION")]
+    #[arg(help_heading = "Containers")]
+    pub(crate) max_container_restart_period: MaxRestartPeriod,
     /// Unsafe sysctls that Pods may set: names, or prefixes ending in `*`.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     #[arg(help_heading = "Containers")]

@@ -40,6 +40,8 @@ enum Form {
     Gates,
     /// A duration; 0 means unset.
     Duration,
+    /// A duration; 0 is a value like any other.
+    ExactDuration,
     /// Like `Duration`, but the flag takes seconds.
     Seconds,
     /// A list of core/v1 Taints.
@@ -59,7 +61,7 @@ impl Form {
             Self::Texts => "a list of strings",
             Self::Pairs(_) => "a mapping to strings without commas; quote numbers",
             Self::Gates => "a mapping to true or false",
-            Self::Duration | Self::Seconds => "a duration such as 1m30s",
+            Self::Duration | Self::ExactDuration | Self::Seconds => "a duration such as 1m30s",
             Self::Taints => "a list of taints with key and effect",
             Self::ReservedMemory => "a list with numaNode and limits",
             Self::GracePeriods => "a list with priority and shutdownGracePeriodSeconds",
@@ -67,7 +69,7 @@ impl Form {
     }
 }
 
-const FIELDS: [(&str, &str, Form); 45] = [
+const FIELDS: [(&str, &str, Form); 46] = [
     ("allowedUnsafeSysctls", "allowed-unsafe-sysctls", Form::Texts),
     ("clusterDNS", "cluster-dns", Form::Texts),
     ("clusterDomain", "cluster-domain", Form::TextOr("")),
@@ -76,6 +78,11 @@ const FIELDS: [(&str, &str, Form); 45] = [
     ("containerLogMaxSize", "container-log-max-size", Form::Text),
     ("cpuManagerPolicy", "cpu-manager-policy", Form::Text),
     ("cpuManagerPolicyOptions", "cpu-manager-policy-options", Form::Pairs('=')),
+    (
+        "crashLoopBackOff.maxContainerRestartPeriod",
+        "max-container-restart-period",
+        Form::ExactDuration,
+    ),
     ("enforceNodeAllocatable", "enforce-node-allocatable", Form::Texts),
     ("evictionHard", "eviction-hard", Form::Pairs('<')),
     ("evictionMaxPodGracePeriod", "eviction-max-pod-grace-period", Form::Number),
@@ -222,6 +229,7 @@ fn to_flag_value(form: Form, value: &Value) -> Option<Value> {
             (duration, Form::Seconds) => Some(duration.as_secs().into()),
             _ => Some(value.clone()),
         },
+        Form::ExactDuration => duration_or_zero(value.as_str()?).is_ok().then(|| value.clone()),
         Form::Pairs(separator) => {
             let mut pairs = Vec::new();
             for (name, value) in value.as_object()?.iter() {
@@ -312,7 +320,9 @@ fn to_field_value(form: Form, values: &[String]) -> Option<Value> {
     let first = values.first()?;
     Some(match form {
         Form::Number | Form::Count => first.parse::<i64>().ok()?.into(),
-        Form::Text | Form::TextOr(_) | Form::Duration => first.as_str().into(),
+        Form::Text | Form::TextOr(_) | Form::Duration | Form::ExactDuration => {
+            first.as_str().into()
+        }
         Form::Switch => (first == "true").into(),
         Form::Texts => values.into(),
         Form::Seconds => format!("{first}s").into(),
@@ -403,6 +413,20 @@ mod tests {
         let expected = json!({"eviction-hard": null, "resolv-conf": "/dev/null",
             "pod-manifest-path": null, "minimum-image-ttl-seconds": "90", "feature-gates": null});
         assert_eq!(read(fields), Ok(expected));
+    }
+
+    #[test]
+    fn max_container_restart_period_is_validated_and_shown_in_configz() {
+        let fields = "crashLoopBackOff: {maxContainerRestartPeriod: 0s}";
+        assert_eq!(read(fields), Ok(json!({"max-container-restart-period": "0s"})));
+
+        let shown = |period: &str| {
+            let line = format!("knarr up --max-container-restart-period={period}");
+            let flags: crate::local::UpFlags = crate::test_support::parse(line.split(' ')).ok()?;
+            Some(flags.node.configuration.0["crashLoopBackOff"].clone())
+        };
+        assert_eq!(shown("30s"), Some(json!({"maxContainerRestartPeriod": "30s"})));
+        assert_eq!(["0s", "999ms", "301s"].map(shown), [None, None, None]);
     }
 
     #[test]

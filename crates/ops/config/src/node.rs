@@ -12,8 +12,8 @@ use knarr_json_core::Value;
 use knarr_kube_proxy_core::paths::PodRouting;
 use knarr_kubelet::{
     CloudConfig, CpuManagerConfig, CredentialProviderConfig, EvictionConfig, GracePeriod,
-    ImageConfig, ImageGcPolicy, LogRotationPolicy, MemoryManagerConfig, Reservations, SwapBehavior,
-    SysctlAllowlist, TopologyManagerConfig,
+    ImageConfig, ImageGcPolicy, LogRotationPolicy, MaxRestartPeriod, MemoryManagerConfig,
+    Reservations, SwapBehavior, SysctlAllowlist, TopologyManagerConfig,
 };
 use knarr_oci_core::cri::SecurityProfile;
 use knarr_os::paths::NodePaths;
@@ -72,6 +72,7 @@ pub struct KubeletSettings {
     pub swap: SwapBehavior,
     pub shutdown_grace_periods: Vec<GracePeriod>,
     pub lease_interval: Duration,
+    pub max_restart_period: MaxRestartPeriod,
     pub log_rotation: LogRotationPolicy,
     pub port: u16,
 }
@@ -130,6 +131,7 @@ impl NodeFlags {
             swap: resources.swap_behavior(),
             shutdown_grace_periods: resources.shutdown_grace_periods()?,
             lease_interval: knarr_kubelet::HEARTBEAT,
+            max_restart_period: self.max_container_restart_period,
             log_rotation: log_rotation(self),
             port: self.kubelet_port,
         })

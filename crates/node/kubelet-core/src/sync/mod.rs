@@ -23,6 +23,7 @@ use jiff::Timestamp;
 use knarr_json_core::Value;
 use knarr_oci_core::cri;
 
+pub use backoff::MaxRestartPeriod;
 pub use draining::{EndpointState, PodEndpoints};
 pub use failure::{Failure, FailureReason, OrFail, StepError};
 pub use pod_actions::decide;
@@ -62,6 +63,14 @@ pub struct PodSyncState {
     /// the reported status has a later one.
     pub(crate) reset: BTreeMap<String, cri::ContainerStatus>,
     pub(crate) resize_progress: ResizeProgress,
+}
+
+impl PodSyncState {
+    /// The state before a Pod's first sync, on a node with this limit on the restart back-off.
+    #[must_use]
+    pub fn new(max_restart_period: MaxRestartPeriod) -> Self {
+        Self { backoffs: Backoffs::new(max_restart_period), ..Self::default() }
+    }
 }
 
 /// The progress of drivers on a Pod's volumes (CSI) and devices (DRA).

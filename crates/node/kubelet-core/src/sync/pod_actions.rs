@@ -544,11 +544,8 @@ impl DecisionBuilder<'_> {
         true
     }
 
-    fn crash_text(&self, view: &PodView<'_>, name: &str, wait: i64) -> String {
-        let wait = match (wait / 60, wait % 60) {
-            (0, seconds) => format!("{seconds}s"),
-            (minutes, seconds) => format!("{minutes}m{seconds}s"),
-        };
+    fn crash_text(&self, view: &PodView<'_>, name: &str, wait_millis: i64) -> String {
+        let wait = pulls::duration(wait_millis.unsigned_abs());
         format!(
             "back-off {wait} restarting failed container={}",
             describe_container(view, name, "pod=")

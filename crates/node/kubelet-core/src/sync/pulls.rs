@@ -256,7 +256,7 @@ pub fn failed(image: &str, why: &str) -> [PodEvent; 2] {
 }
 
 /// Milliseconds as Go writes a duration.
-fn duration(millis: u64) -> String {
+pub(crate) fn duration(millis: u64) -> String {
     let minutes = millis / 60_000;
     let rest = millis % 60_000;
     let seconds = || {
