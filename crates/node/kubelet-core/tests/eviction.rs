@@ -1,7 +1,8 @@
 //! Golden scripts for node-pressure eviction: thresholds and Pods, then signal samples over time,
 //! each with the node's reaction after `=> `. `KNARR_BLESS=1` rewrites the results.
 //!
-//! `then` gives the sample after dead containers and unused images were removed.
+//! `then` gives the sample after dead containers and unused images were removed. `imageDevice` and
+//! `containerDevice` put images and writable layers on another disk than the node's, which is 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -11,19 +12,21 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::quantity::Quantity;
 use knarr_json_core::{Value, json};
 use knarr_kubelet_core::eviction::{
-    Candidate, Config, ContainerUsage, DiskUse, Manager, Observation, Observations, PodStats,
-    Shortage, Signal, ThresholdConfig, admit, default_hard, node_conditions,
+    Candidate, Config, ContainerUsage, DiskUse, FileSystems, Manager, Observation, Observations,
+    PodStats, Shortage, Signal, ThresholdConfig, admit, default_hard, node_conditions,
 };
 use knarr_test_runner::{golden, test_path};
 use knarr_typed_core::Pod;
 
-const SIGNALS: [(&str, Signal); 7] = [
+const SIGNALS: [(&str, Signal); 9] = [
     ("memory.available", Signal::MemoryAvailable),
     ("allocatableMemory.available", Signal::AllocatableMemoryAvailable),
     ("nodefs.available", Signal::NodeFsAvailable),
     ("nodefs.inodesFree", Signal::NodeFsInodesFree),
     ("imagefs.available", Signal::ImageFsAvailable),
     ("imagefs.inodesFree", Signal::ImageFsInodesFree),
+    ("containerfs.available", Signal::ContainerFsAvailable),
+    ("containerfs.inodesFree", Signal::ContainerFsInodesFree),
     ("pid.available", Signal::PidAvailable),
 ];
 
@@ -140,8 +143,11 @@ impl Node {
         }
 
         let Some(shortage) = shortage else { return out };
-        if shortage.is_of_images() {
-            writeln!(out, "removes dead containers and unused images").unwrap();
+        let mut reclaimed: Vec<&str> = Vec::new();
+        reclaimed.extend(shortage.is_of_containers().then_some("dead containers"));
+        reclaimed.extend(shortage.is_of_images().then_some("unused images"));
+        if !reclaimed.is_empty() {
+            writeln!(out, "removes {}", reclaimed.join(" and ")).unwrap();
             after
                 .iter()
                 .for_each(|line| self.set_signal(&line.split(' ').collect::<Vec<_>>()[1..]));
@@ -174,10 +180,14 @@ fn played(script: &str) -> String {
 
     let head: Value = serde_saphyr::from_str(head).unwrap();
     let pods = head["pods"].as_array().into_iter().flatten();
-    let has_image_fs = head["imageFs"] == true;
+    let file_systems = FileSystems {
+        node: 0,
+        images: head["imageDevice"].as_u64().unwrap_or(0),
+        containers: head["containerDevice"].as_u64().unwrap_or(0),
+    };
     let mut node = Node {
         manager: Manager::new(config(&head).unwrap()),
-        observed: Observations { has_image_fs, ..Observations::default() },
+        observed: Observations { file_systems, ..Observations::default() },
         candidates: pods.map(candidate).collect(),
         now: Timestamp::UNIX_EPOCH,
     };
@@ -205,7 +215,7 @@ fn invalid_eviction_thresholds_are_rejected_with_a_reason() {
     assert_eq!(hard("nodefs.available", "10%"), Ok(1));
     assert_eq!(hard("nodefs.available", "0%"), Ok(0));
     assert_eq!(hard("nodefs.available", "100%"), Ok(0));
-    assert_eq!(hard("containerfs.available", "10%"), Ok(0), "it is one of the other two");
+    assert_eq!(hard("containerfs.available", "10%"), Ok(0), "its thresholds are derived");
 
     for (signal, value) in [
         ("memory", "1Gi"),

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use knarr_kubelet_core::config::CONTAINER_NAME_LABEL;
 use knarr_kubelet_core::eviction::{
-    Candidate, ContainerUsage, DiskUse, Manager, Observations, PodStats, Shortage, Signal,
+    Candidate, ContainerUsage, DiskUse, FileSystems, Manager, Observations, PodStats, Shortage,
+    Signal,
 };
 use knarr_kubelet_core::kept_volumes::{EvictionDelay, deficit};
 use knarr_metrics::{add, count, kubelet};
@@ -87,31 +88,47 @@ async fn synchronize(
     let pods = local_pods(pods).await.unwrap_or_default();
     let (ended, active): (Vec<LocalPod>, Vec<LocalPod>) =
         pods.into_iter().partition(|local| has_ended(&local.pod()));
-    if shortage.is_of_images() {
-        delete_unused(node, &ended).await;
-        if manager.is_resolved(&observe(node, delay).await?) {
-            info!(resource, "relieved node pressure without evicting Pods");
-            return Ok(None);
-        }
+    if shortage.is_of_containers() {
+        delete_dead_containers(node, &ended).await;
+    }
+    if shortage.is_of_images()
+        && let Err(error) = image_gc::delete_unused(node).await
+    {
+        warn!(error = error.to_string(), "failed to remove unused images");
+    }
+
+    let has_reclaimed = shortage.is_of_containers() || shortage.is_of_images();
+    if has_reclaimed && manager.is_resolved(&observe(node, delay).await?) {
+        info!(resource, "relieved node pressure without evicting Pods");
+        return Ok(None);
     }
 
     evict(node, &shortage, active, unmeasured_rounds).await
 }
 
 async fn observe(node: &Node, delay: &mut EvictionDelay) -> Result<Observations, Error> {
-    let mut node_fs = machine::file_system(&node.config.pods_dir)?;
-    let images = node.images.image_fs_info().await?;
-    let images = images.first().ok_or("the runtime reports no image filesystem")?;
-    let images_dir = Path::new(&images.fs_id.mountpoint);
-    let mut image_fs = machine::file_system(images_dir)?;
-    let has_image_fs = node_fs.device != image_fs.device;
+    let runtime = node.images.image_fs_info().await?;
+    let read = |dir: &Path| {
+        machine::file_system(dir)
+            .map_err(|error| format!("file system of {}: {error}", dir.display()))
+    };
+    let mut node_fs = read(&node.config.pods_dir)?;
+    let mut image_fs = read(runtime.images_dir())?;
+    let mut container_fs = read(runtime.containers_dir())?;
+    let file_systems = FileSystems {
+        node: node_fs.device,
+        images: image_fs.device,
+        containers: container_fs.device,
+    };
 
     // No Pod is evicted for space that kept volumes are about to free.
     let deficit_of =
         |fs: &FileSystem| deficit(&node.config.eviction.thresholds, fs.bytes, fs.inodes);
-    if delay.applies(deficit_of(&node_fs).plus(deficit_of(&image_fs)), now()) {
+    let lacking = deficit_of(&node_fs).plus(deficit_of(&image_fs)).plus(deficit_of(&container_fs));
+    if delay.applies(lacking, now()) {
         count_kept_as_free(node, &node.config.pods_dir, &mut node_fs).await;
-        count_kept_as_free(node, images_dir, &mut image_fs).await;
+        count_kept_as_free(node, runtime.images_dir(), &mut image_fs).await;
+        count_kept_as_free(node, runtime.containers_dir(), &mut container_fs).await;
     }
 
     let mut signals = BTreeMap::from([(Signal::MemoryAvailable, machine::memory()?)]);
@@ -125,7 +142,8 @@ async fn observe(node: &Node, delay: &mut EvictionDelay) -> Result<Observations,
     };
     add_file_system(node_fs, Signal::NodeFsAvailable, Signal::NodeFsInodesFree);
     add_file_system(image_fs, Signal::ImageFsAvailable, Signal::ImageFsInodesFree);
-    Ok(Observations { signals, has_image_fs })
+    add_file_system(container_fs, Signal::ContainerFsAvailable, Signal::ContainerFsInodesFree);
+    Ok(Observations { signals, file_systems })
 }
 
 async fn count_kept_as_free(node: &Node, dir: &Path, fs: &mut FileSystem) {
@@ -136,8 +154,8 @@ async fn count_kept_as_free(node: &Node, dir: &Path, fs: &mut FileSystem) {
     }
 }
 
-/// Removes terminated Pods' containers, and unused images.
-async fn delete_unused(node: &Node, ended: &[LocalPod]) {
+/// Removes terminated Pods' containers.
+async fn delete_dead_containers(node: &Node, ended: &[LocalPod]) {
     for pod in ended.iter().map(LocalPod::pod) {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let containers = match PodStatus::of(&*node.runtime, uid).await {
@@ -153,10 +171,6 @@ async fn delete_unused(node: &Node, ended: &[LocalPod]) {
                 Err(error) => warn!(pod = %key(&pod), %error, "failed to remove a dead container"),
             }
         }
-    }
-
-    if let Err(error) = image_gc::delete_unused(node).await {
-        warn!(error = error.to_string(), "failed to remove unused images");
     }
 }
 

@@ -85,8 +85,7 @@ async fn collect_garbage(node: &Node) -> Result<(), String> {
 /// The disk that the images are on.
 async fn disk(node: &Node) -> Result<Disk, String> {
     let info = node.images.image_fs_info().await.map_err(|error| error.to_string())?;
-    let images = info.first().ok_or("the runtime reports no image filesystem")?;
-    let disk = rustix::fs::statvfs(images.fs_id.mountpoint.as_str());
+    let disk = rustix::fs::statvfs(info.images_dir());
     let disk = disk.map_err(|error| error.to_string())?;
     let capacity = disk.f_blocks * disk.f_frsize;
     let available = disk.f_bavail * disk.f_frsize;

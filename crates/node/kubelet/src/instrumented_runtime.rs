@@ -7,17 +7,16 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use knarr_cri::{
-    ContainerDetails, CriError, ImageDetails, ImageExtensions, ImageService, PullProgress,
-    RuntimeService,
+    ContainerDetails, CriError, ImageDetails, ImageExtensions, ImageFsInfo, ImageService,
+    PullProgress, RuntimeService,
 };
 use knarr_metrics::{count, kubelet, observe};
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::cri::{
     AttachRequest, Container, ContainerConfig, ContainerEventResponse, ContainerFilter,
-    ContainerStats, ContainerStatus, ExecRequest, ExecSyncResponse, FilesystemUsage, Image,
-    ImageSpec, LinuxContainerResources, PodSandbox, PodSandboxConfig, PodSandboxFilter,
-    PodSandboxStats, PodSandboxStatus, PortForwardRequest, RuntimeConfig, StatusResponse,
-    VersionResponse,
+    ContainerStats, ContainerStatus, ExecRequest, ExecSyncResponse, Image, ImageSpec,
+    LinuxContainerResources, PodSandbox, PodSandboxConfig, PodSandboxFilter, PodSandboxStats,
+    PodSandboxStatus, PortForwardRequest, RuntimeConfig, StatusResponse, VersionResponse,
 };
 use tokio::sync::mpsc;
 
@@ -109,7 +108,7 @@ instrument! {
     "image_status" image_status(image: &ImageSpec) -> Option<Image>;
     "pull_image" pull_image(image: &ImageSpec, auth: Option<&AuthConfig>) -> String;
     "remove_image" remove_image(image: &ImageSpec) -> ();
-    "image_fs_info" image_fs_info() -> Vec<FilesystemUsage>;
+    "image_fs_info" image_fs_info() -> ImageFsInfo;
 }
 
 #[async_trait]

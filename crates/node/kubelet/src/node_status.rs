@@ -445,7 +445,7 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
 /// An inotify watch for added and removed images.
 async fn watch_images(node: &Node) -> io::Result<pipe::Receiver> {
     let info = node.images.image_fs_info().await.map_err(io::Error::other)?;
-    watch_folder(info.first().map_or("", |images| &images.fs_id.mountpoint).as_ref())
+    watch_folder(info.images_dir())
 }
 
 /// Waits for an inotify event.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
-use knarr_cri::{CgroupManager, Code, CriError};
+use knarr_cri::{CgroupManager, Code, CriError, ImageFsInfo};
 use knarr_kubelet_core::config;
 use knarr_kubelet_core::eviction::Observation;
 use knarr_kubelet_core::stats::{
@@ -135,7 +135,10 @@ pub(crate) async fn sample(
         Detail::Disks => writable_layer_usage(node).await?,
         _ => BTreeMap::new(),
     };
-    let image_bytes = if detail == Detail::Disks { image_bytes(node).await? } else { 0 };
+    let runtime_fs = match detail {
+        Detail::Disks => Some(image_fs_info(node).await?),
+        _ => None,
+    };
 
     let volumes = join_all(targets.iter().map(|target| volumes(node, target, detail))).await;
     let shared_node = node.clone();
@@ -148,7 +151,11 @@ pub(crate) async fn sample(
         let _scan = scan;
         let mut stats = machine_stats(&shared_node)
             .map_err(|error| CriError { code: Code::Unknown, message: error.to_string() })?;
-        stats.image_bytes = image_bytes;
+        if let Some(info) = &runtime_fs {
+            stats.image_fs = file_system(info.images_dir());
+            stats.image_bytes = info.images.used_bytes.unwrap_or(0);
+            stats.container_fs = container_fs(info, &writable_layers);
+        }
         if detail == Detail::Processes {
             stats.qos_groups = qos_groups(&shared_node);
             stats.devices = devices(&shared_node);
@@ -176,14 +183,30 @@ async fn add_container_resources(node: &Node, targets: &mut [Target]) {
     }
 }
 
-/// The runtime's figure, or else the sum of the images' sizes, as in upstream's two providers.
-async fn image_bytes(node: &Node) -> Result<u64, CriError> {
-    let file_systems = node.images.image_fs_info().await?;
-    if let Some(bytes) = file_systems.first().and_then(|it| it.used_bytes) {
-        return Ok(bytes);
+/// The runtime's file systems. The usage of images is the runtime's figure, or else the sum of
+/// their sizes, as in upstream's two providers.
+async fn image_fs_info(node: &Node) -> Result<ImageFsInfo, CriError> {
+    let mut info = node.images.image_fs_info().await?;
+    if info.images.used_bytes.is_none() {
+        let images = node.images.list_images().await?;
+        info.images.used_bytes = Some(images.iter().map(|image| image.size).sum());
+    }
+    Ok(info)
+}
+
+/// The file system with writable layers and the bytes that they use, unless it has the images too.
+fn container_fs(
+    info: &ImageFsInfo,
+    writable_layers: &BTreeMap<String, FsUsage>,
+) -> Option<(FsStats, u64)> {
+    let device = |dir: &Path| machine::file_system(dir).ok().map(|found| found.device);
+    if device(info.containers_dir()) == device(info.images_dir()) {
+        return None;
     }
 
-    Ok(node.images.list_images().await?.iter().map(|image| image.size).sum())
+    let reported = info.containers.as_ref()?.used_bytes;
+    let bytes = reported.unwrap_or_else(|| writable_layers.values().map(|it| it.bytes).sum());
+    Some((file_system(info.containers_dir()), bytes))
 }
 
 /// The usage of each container's writable layer, by container ID.
@@ -259,7 +282,6 @@ fn machine_stats(node: &Node) -> io::Result<NodeStats> {
         swap: (swap, swap.saturating_sub(swap_free)),
         root: node.cgroups.stats("/"),
         interfaces: links("self").into_iter().filter(|it| !is_container_link(&it.name)).collect(),
-        image_fs: file_system(&node.config.state_dir),
         fs,
         processes: processes
             .map_or((0, 0), |pids| (number(pids.capacity), number(pids.capacity - pids.available))),
@@ -442,6 +464,19 @@ fn update_cpu_rates(node: &Node, stats: &mut NodeStats) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn container_fs_is_reported_only_on_another_device_than_images() {
+        let layers = BTreeMap::from([("c".to_owned(), FsUsage { bytes: 3, inodes: 1 })]);
+        let used_bytes = |containers_dir: &str| {
+            let mut info = ImageFsInfo::default();
+            info.images.fs_id.mountpoint = "/proc".to_owned();
+            info.containers.get_or_insert_default().fs_id.mountpoint = containers_dir.to_owned();
+            container_fs(&info, &layers).map(|(_, bytes)| bytes)
+        };
+        assert_eq!(used_bytes("/proc/self"), None);
+        assert_eq!(used_bytes("/"), Some(3));
+    }
 
     #[test]
     fn sockets_are_counted_among_the_file_descriptors() {

@@ -24,7 +24,8 @@ use crate::users::{self, Reserved};
 use crate::wire::image_service_client::ImageServiceClient;
 use crate::wire::runtime_service_client::RuntimeServiceClient;
 use crate::{
-    CgroupManager, Code, CriError, ImageExtensions, ImageService, RuntimeService, relist, wire,
+    CgroupManager, Code, CriError, ImageExtensions, ImageFsInfo, ImageService, RuntimeService,
+    relist, wire,
 };
 
 /// The default call timeout; upstream's `runtimeRequestTimeout`.
@@ -511,8 +512,19 @@ impl ImageService for RemoteRuntime {
         call!(self.images, remove_image, asked).map(drop)
     }
 
-    async fn image_fs_info(&self) -> Result<Vec<FilesystemUsage>, CriError> {
+    async fn image_fs_info(&self) -> Result<ImageFsInfo, CriError> {
         let asked = wire::ImageFsInfoRequest {};
-        Ok(Field::decode(call!(self.images, image_fs_info, asked)?.image_filesystems))
+        let response = call!(self.images, image_fs_info, asked)?;
+        let Some(images) = first_file_system(response.image_filesystems) else {
+            let message = "the runtime reports no image filesystem".to_owned();
+            return Err(CriError { code: Code::Unknown, message });
+        };
+        Ok(ImageFsInfo { images, containers: first_file_system(response.container_filesystems) })
     }
+}
+
+/// The first file system that has a mount point.
+fn first_file_system(listed: Vec<wire::FilesystemUsage>) -> Option<FilesystemUsage> {
+    let listed: Vec<FilesystemUsage> = Field::decode(listed);
+    listed.into_iter().find(|usage| !usage.fs_id.mountpoint.is_empty())
 }

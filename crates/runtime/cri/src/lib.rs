@@ -11,6 +11,7 @@
 mod client;
 mod extensions;
 mod host;
+mod image_fs;
 mod messages;
 mod relist;
 mod server;
@@ -21,6 +22,7 @@ mod wire;
 pub use client::{CGROUP_PARENT, RemoteConfig, RemoteRuntime};
 pub use extensions::{ContainerDetails, ImageDetails, ImageExtensions, OomRecord, PullProgress};
 pub use host::CgroupManager;
+pub use image_fs::ImageFsInfo;
 pub use server::serve;
 
 use std::time::Duration;
@@ -29,10 +31,10 @@ use async_trait::async_trait;
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::cri::{
     AttachRequest, Container, ContainerConfig, ContainerEventResponse, ContainerFilter,
-    ContainerStats, ContainerStatus, ExecRequest, ExecSyncResponse, FilesystemUsage, Image,
-    ImageSpec, LinuxContainerResources, NamespaceOption, PodSandbox, PodSandboxConfig,
-    PodSandboxFilter, PodSandboxStats, PodSandboxStatus, PortForwardRequest, RuntimeConfig,
-    StatusResponse, VersionResponse,
+    ContainerStats, ContainerStatus, ExecRequest, ExecSyncResponse, Image, ImageSpec,
+    LinuxContainerResources, NamespaceOption, PodSandbox, PodSandboxConfig, PodSandboxFilter,
+    PodSandboxStats, PodSandboxStatus, PortForwardRequest, RuntimeConfig, StatusResponse,
+    VersionResponse,
 };
 use tokio::sync::mpsc;
 
@@ -215,6 +217,6 @@ pub trait ImageService: ImageExtensions {
     /// Removes an image; a missing image is not an error.
     async fn remove_image(&self, image: &ImageSpec) -> Result<(), CriError>;
 
-    /// The file systems that store images.
-    async fn image_fs_info(&self) -> Result<Vec<FilesystemUsage>, CriError>;
+    /// The file systems that store images and writable layers.
+    async fn image_fs_info(&self) -> Result<ImageFsInfo, CriError>;
 }

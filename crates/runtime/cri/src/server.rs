@@ -541,16 +541,21 @@ impl GrpcImages {
     }
 }
 
-/// Measures an image file system whose usage the runtime left out.
-async fn measure(usage: &mut FilesystemUsage) -> Result<(), Status> {
-    let dir = usage.fs_id.mountpoint.clone();
-    let used = tokio::task::spawn_blocking(move || knarr_mount::disk_usage(Path::new(&dir))).await;
-    let used = used.map_err(io::Error::other).flatten();
-    let used =
-        used.map_err(|error| Status::unknown(format!("failed to measure images: {error}")))?;
-    usage.used_bytes = u64::try_from(used.bytes).ok();
-    usage.inodes_used = u64::try_from(used.inodes).ok();
-    Ok(())
+/// Encodes a file system, and measures its usage if the runtime left that out.
+async fn measured(mut usage: FilesystemUsage) -> Result<wire::FilesystemUsage, Status> {
+    if usage.used_bytes.is_none() {
+        let dir = usage.fs_id.mountpoint.clone();
+        let used =
+            tokio::task::spawn_blocking(move || knarr_mount::disk_usage(Path::new(&dir))).await;
+        let used = used.map_err(io::Error::other).flatten().map_err(|error| {
+            Status::unknown(format!("failed to measure {}: {error}", usage.fs_id.mountpoint))
+        })?;
+        usage.used_bytes = u64::try_from(used.bytes).ok();
+        usage.inodes_used = u64::try_from(used.inodes).ok();
+    }
+
+    let encoded: wire::FilesystemUsage = usage.encode();
+    Ok(wire::FilesystemUsage { timestamp: now(), ..encoded })
 }
 
 /// Converts pull credentials, and refuses the unsupported kinds.
@@ -623,18 +628,13 @@ impl image_service_server::ImageService for GrpcImages {
         &self,
         _: Request<wire::ImageFsInfoRequest>,
     ) -> Answer<wire::ImageFsInfoResponse> {
-        let mut usages = self.upgrade()?.image_fs_info().await;
-        if let Ok(usages) = &mut usages {
-            for usage in usages.iter_mut().filter(|usage| usage.used_bytes.is_none()) {
-                measure(usage).await?;
-            }
-        }
+        let info = self.upgrade()?.image_fs_info().await.map_err(refused)?;
 
-        answer(usages, |usage| {
-            let mut image_filesystems: Vec<wire::FilesystemUsage> = usage.encode();
-            let at = now();
-            image_filesystems.iter_mut().for_each(|it| it.timestamp = at);
-            wire::ImageFsInfoResponse { image_filesystems, ..Default::default() }
-        })
+        let image_filesystems = vec![measured(info.images).await?];
+        let container_filesystems = match info.containers {
+            Some(usage) => vec![measured(usage).await?],
+            None => Vec::new(),
+        };
+        Ok(Response::new(wire::ImageFsInfoResponse { image_filesystems, container_filesystems }))
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 
 use async_trait::async_trait;
-use knarr_cri::{CriError, ImageDetails, ImageExtensions, ImageService, PullProgress};
+use knarr_cri::{CriError, ImageDetails, ImageExtensions, ImageFsInfo, ImageService, PullProgress};
 use knarr_images::{Progress, PullOptions, Stage, Watcher};
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::cri::{FilesystemIdentifier, FilesystemUsage, Image, ImageSpec};
@@ -50,10 +50,15 @@ impl ImageService for Runtime {
         removed.await
     }
 
-    async fn image_fs_info(&self) -> Result<Vec<FilesystemUsage>, CriError> {
-        let mountpoint = self.inner.images_dir.display().to_string();
-        let fs_id = FilesystemIdentifier { mountpoint };
-        Ok(vec![FilesystemUsage { fs_id, ..FilesystemUsage::default() }])
+    async fn image_fs_info(&self) -> Result<ImageFsInfo, CriError> {
+        let unmeasured = |dir: &Path| {
+            let fs_id = FilesystemIdentifier { mountpoint: dir.display().to_string() };
+            FilesystemUsage { fs_id, ..FilesystemUsage::default() }
+        };
+        Ok(ImageFsInfo {
+            images: unmeasured(&self.inner.images_dir),
+            containers: Some(unmeasured(&self.inner.containers_dir)),
+        })
     }
 }
 

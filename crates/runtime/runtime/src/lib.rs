@@ -81,6 +81,8 @@ struct Inner {
     sandboxes: knarr_sandbox::Runtime,
     images: Arc<Store>,
     images_dir: PathBuf,
+    /// The directory above the writable layers.
+    containers_dir: PathBuf,
     cdi_dirs: Vec<PathBuf>,
     volume_dirs: Vec<PathBuf>,
     puller: Puller,
@@ -121,8 +123,9 @@ impl Runtime {
         let registries = config.registries_file.clone();
         let puller = Puller::open_with(images.clone(), Some(certs), Some(registries))?;
 
+        let containers_dir = config.state_dir.join("runtime");
         let (sandboxes, sandbox_events) = knarr_sandbox::Runtime::open(knarr_sandbox::Config {
-            state_dir: config.state_dir.join("runtime"),
+            state_dir: containers_dir.clone(),
             shim: config.shim.clone(),
             node: config.index,
             selinux: config.selinux,
@@ -136,6 +139,7 @@ impl Runtime {
             sandboxes,
             images,
             images_dir,
+            containers_dir,
             cdi_dirs,
             volume_dirs: config.volume_dirs,
             puller,

@@ -67,6 +67,9 @@ pub struct NodeStats {
     pub image_fs: FsStats,
     /// The bytes that images use on it.
     pub image_bytes: u64,
+    /// The file system with writable layers, and the bytes that they use; `None` if it is the one
+    /// with images.
+    pub container_fs: Option<(FsStats, u64)>,
     /// The maximum and the current number of processes.
     pub processes: (u64, u64),
     /// The Pods here.

@@ -38,9 +38,11 @@ pub fn summary(node: &NodeStats, only_cpu_and_memory: bool) -> Value {
         stats["network"] = network(&node.interfaces, &at);
         stats["fs"] = file_system(&node.fs, node.fs.used(), &at);
         let images = FsUsage { bytes: node.image_bytes, ..node.image_fs.used() };
+        let (container_fs, bytes) = node.container_fs.unwrap_or((node.image_fs, node.image_bytes));
+        let containers = FsUsage { bytes, ..container_fs.used() };
         stats["runtime"] = json!({
             "imageFs": file_system(&node.image_fs, images, &at),
-            "containerFs": file_system(&node.image_fs, images, &at),
+            "containerFs": file_system(&container_fs, containers, &at),
         });
         let (max_pids, running) = node.processes;
         stats["rlimit"] = json!({"time": at, "maxpid": max_pids, "curproc": running});
@@ -88,7 +90,8 @@ fn container(node: &NodeStats, container: &ContainerStats, only_cpu_and_memory: 
     let mut stats = json!({"name": container.name, "startTime": time(container.started_at)});
     add_cgroup_stats(&container.group, node, &mut stats);
     if !only_cpu_and_memory {
-        stats["rootfs"] = file_system(&node.image_fs, container.rootfs, &at);
+        let container_fs = node.container_fs.map_or(node.image_fs, |(fs, _)| fs);
+        stats["rootfs"] = file_system(&container_fs, container.rootfs, &at);
         stats["logs"] = file_system(&node.fs, container.logs, &at);
     }
     stats
@@ -188,6 +191,23 @@ mod tests {
         let stats = &summary(&node, false)["node"];
         assert_eq!(stats["fs"]["usedBytes"], 35);
         assert_eq!(stats["runtime"]["imageFs"]["usedBytes"], 7);
+    }
+
+    #[test]
+    fn container_fs_is_image_fs_unless_writable_layers_are_elsewhere() {
+        let fs = |capacity| FsStats { capacity, ..FsStats::default() };
+        let mut node = NodeStats { image_fs: fs(100), image_bytes: 7, ..NodeStats::default() };
+        let runtime = &summary(&node, false)["node"]["runtime"];
+        assert_eq!(runtime["containerFs"], runtime["imageFs"]);
+
+        node.container_fs = Some((fs(50), 3));
+        let runtime = &summary(&node, false)["node"]["runtime"];
+        assert_eq!(runtime["imageFs"]["capacityBytes"], 100);
+        assert_eq!(runtime["containerFs"]["capacityBytes"], 50);
+        assert_eq!(runtime["containerFs"]["usedBytes"], 3);
+
+        let stats = container(&node, &ContainerStats::default(), false);
+        assert_eq!(stats["rootfs"]["capacityBytes"], 50);
     }
 
     #[test]

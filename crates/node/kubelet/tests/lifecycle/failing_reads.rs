@@ -15,6 +15,18 @@ fn break_file(path: &Path) {
     fs::rename(link, path).unwrap();
 }
 
+fn restart_under_disk_pressure(fixture: &mut Fixture) {
+    // More than any disk has. As a hard threshold it would leave nothing allocatable.
+    let signal = || "imagefs.available".to_owned();
+    let thresholds = ThresholdConfig {
+        soft: [(signal(), "1000Ti".to_owned())].into(),
+        soft_grace_period: [(signal(), SignedDuration::from_millis(1))].into(),
+        ..ThresholdConfig::default()
+    };
+    fixture.config.eviction.thresholds = thresholds.thresholds().unwrap();
+    fixture.replace_agent();
+}
+
 #[tokio::test]
 async fn missing_resolv_conf_fails_the_sandbox_until_it_exists() {
     let fixture =
@@ -90,17 +102,25 @@ async fn failed_measurement_does_not_choose_the_pod_to_evict() {
         state.unmeasurable_once = Some("large-0");
     }
 
-    // More than any disk has. As a hard threshold it would leave nothing allocatable.
-    let signal = || "imagefs.available".to_owned();
-    let thresholds = ThresholdConfig {
-        soft: [(signal(), "1000Ti".to_owned())].into(),
-        soft_grace_period: [(signal(), SignedDuration::from_millis(1))].into(),
-        ..ThresholdConfig::default()
-    };
-    fixture.config.eviction.thresholds = thresholds.thresholds().unwrap();
-    fixture.replace_agent();
+    restart_under_disk_pressure(&mut fixture);
 
     fixture.wait_for_phase("large", "Failed").await;
     let calls = fixture.runtime.state().calls.clone();
     assert_eq!(calls.iter().find(|call| call.starts_with("stop")).unwrap(), "stop large-0");
+}
+
+#[tokio::test]
+async fn unreadable_container_fs_evicts_and_rejects_no_pod() {
+    let mut fixture = Fixture::new().await;
+    fixture.create_with("first", "Always", json!({"name": "first"})).await;
+    fixture.wait_for_phase("first", "Running").await;
+
+    let missing = fixture.dir.path().join("missing");
+    fixture.runtime.state().container_fs = Some(missing.display().to_string());
+    restart_under_disk_pressure(&mut fixture);
+    fixture.create_with("later", "Always", json!({"name": "later"})).await;
+    fixture.wait_for_phase("later", "Running").await;
+
+    let calls = fixture.runtime.state().calls.clone();
+    assert!(!calls.iter().any(|call| call.starts_with("stop")), "{calls:?}");
 }

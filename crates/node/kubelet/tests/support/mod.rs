@@ -6,7 +6,9 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use knarr_cri::{CgroupManager, Code, CriError, ImageExtensions, ImageService, RuntimeService};
+use knarr_cri::{
+    CgroupManager, Code, CriError, ImageExtensions, ImageFsInfo, ImageService, RuntimeService,
+};
 use knarr_oci_core::cgroup_stats::CgroupStats;
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::cri::{
@@ -50,6 +52,8 @@ pub(crate) struct State {
     pub(crate) unmeasurable_once: Option<&'static str>,
     /// The sizes of writable layers, by container ID.
     pub(crate) layer_bytes: BTreeMap<&'static str, u64>,
+    /// The mount point that it reports for writable layers, if any.
+    pub(crate) container_fs: Option<String>,
     listeners: Vec<mpsc::Sender<ContainerEventResponse>>,
     refuses_lists: bool,
     /// Whether the next list of all sandboxes fails.
@@ -454,8 +458,12 @@ impl ImageService for FakeRuntime {
         Ok(())
     }
 
-    async fn image_fs_info(&self) -> Cri<Vec<FilesystemUsage>> {
-        let fs_id = FilesystemIdentifier { mountpoint: "/".to_owned() };
-        Ok(vec![FilesystemUsage { fs_id, ..FilesystemUsage::default() }])
+    async fn image_fs_info(&self) -> Cri<ImageFsInfo> {
+        let usage = |mountpoint: String| {
+            let fs_id = FilesystemIdentifier { mountpoint };
+            FilesystemUsage { fs_id, ..FilesystemUsage::default() }
+        };
+        let containers = self.state().container_fs.clone().map(usage);
+        Ok(ImageFsInfo { images: usage("/".to_owned()), containers })
     }
 }

@@ -4,10 +4,11 @@
 //! it first reclaims unused resources, where that may help, and calls [`Manager::is_resolved`]. If
 //! the pressure remains, [`Shortage::evict`] picks one Pod to evict.
 //!
-//! Invariant: dead containers and unused images are removed before a Pod is evicted for disk
-//! pressure, and no Pod is evicted while the previous victim is still being cleaned up.
+//! Invariant: the dead containers and unused images on a full disk are removed before a Pod is
+//! evicted for it, and no Pod is evicted while the previous victim is still being cleaned up.
 
 mod condition;
+mod file_systems;
 mod rank;
 mod threshold;
 
@@ -19,9 +20,11 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::quantity::Quantity;
 use knarr_typed_core::Pod;
 
+use self::file_systems::Contents;
 use crate::pod::static_pods::is_static;
 
 pub use condition::{NodeCondition, NodeConditionType, admit, node_conditions};
+pub use file_systems::FileSystems;
 pub use rank::{Candidate, ContainerUsage, DiskUse, PodStats};
 pub use threshold::{Signal, Threshold, ThresholdConfig, ThresholdValue, default_hard};
 
@@ -93,8 +96,8 @@ pub struct Observation {
 pub struct Observations {
     /// The signals that could be measured.
     pub signals: BTreeMap<Signal, Observation>,
-    /// Whether images and writable layers have a disk of their own.
-    pub has_image_fs: bool,
+    /// Which of the file systems are the same.
+    pub file_systems: FileSystems,
 }
 
 /// A starved resource that requires action.
@@ -102,7 +105,8 @@ pub struct Observations {
 pub struct Shortage {
     /// The eviction signal.
     pub signal: Signal,
-    has_image_fs: bool,
+    /// What is on the full disk.
+    contents: Contents,
     /// The threshold, and the available amount.
     threshold: Quantity,
     available: Quantity,
@@ -131,6 +135,10 @@ enum Measure {
 
 impl Threshold {
     fn is_crossed(&self, observations: &Observations, measure: Measure) -> bool {
+        if self.signal.is_of_container_fs() && !observations.file_systems.has_own_container_fs() {
+            return false;
+        }
+
         let Some(seen) = observations.signals.get(&self.signal) else { return false };
         let mut wanted = self.value.of(seen.capacity);
         if let Some(more) = self.min_reclaim.as_ref().filter(|_| measure == Measure::Reclaim) {
@@ -143,7 +151,11 @@ impl Threshold {
 impl Manager {
     /// Creates a manager without observations.
     #[must_use]
-    pub fn new(config: Config) -> Manager {
+    pub fn new(mut config: Config) -> Manager {
+        let derived: Vec<Threshold> =
+            config.thresholds.iter().filter_map(Threshold::for_container_fs).collect();
+        config.thresholds.extend(derived);
+
         Manager {
             config,
             crossed: BTreeMap::new(),
@@ -187,7 +199,7 @@ impl Manager {
         let amount = if in_bytes { Quantity::from_bytes } else { Quantity::from_units };
         Shortage {
             signal,
-            has_image_fs: observed.has_image_fs,
+            contents: observed.file_systems.contents(signal),
             threshold: threshold.value.of(capacity),
             available: amount(available),
             grace_seconds: (!threshold.is_hard()).then_some(self.config.max_pod_grace_seconds),
@@ -210,15 +222,16 @@ impl Manager {
 }
 
 impl Shortage {
-    /// Whether dead containers and unused images are reclaimed first, because they are on the full
-    /// disk.
+    /// Whether dead containers are reclaimed first, because they are on the full disk.
+    #[must_use]
+    pub fn is_of_containers(&self) -> bool {
+        self.contents.has_writable_layers
+    }
+
+    /// Whether unused images are reclaimed first, because they are on the full disk.
     #[must_use]
     pub fn is_of_images(&self) -> bool {
-        match self.signal {
-            Signal::ImageFsAvailable | Signal::ImageFsInodesFree => true,
-            Signal::NodeFsAvailable | Signal::NodeFsInodesFree => !self.has_image_fs,
-            _ => false,
-        }
+        self.contents.has_images
     }
 
     /// Whether Pods are ranked by disk usage.

@@ -82,10 +82,12 @@ impl Shortage {
                 (Quantity::from_bytes(stats.memory), request("memory"))
             }
             Signal::PidAvailable => (Quantity::from_units(stats.processes), Quantity::default()),
-            Signal::NodeFsAvailable | Signal::ImageFsAvailable => {
+            Signal::NodeFsAvailable | Signal::ImageFsAvailable | Signal::ContainerFsAvailable => {
                 (Quantity::from_bytes(self.disk_use(stats).bytes), request("ephemeral-storage"))
             }
-            Signal::NodeFsInodesFree | Signal::ImageFsInodesFree => {
+            Signal::NodeFsInodesFree
+            | Signal::ImageFsInodesFree
+            | Signal::ContainerFsInodesFree => {
                 let inodes = Quantity::from_units(self.disk_use(stats).inodes);
                 // Inodes cannot be requested, but upstream subtracts the requested bytes.
                 let excess = &inodes - &request("ephemeral-storage");
@@ -96,18 +98,14 @@ impl Shortage {
         Usage { exceeds_request: used > request, excess: &used - &request }
     }
 
-    /// A Pod's usage on the file system under pressure.
+    /// A Pod's usage on the file system under pressure. Images count for no Pod.
     fn disk_use(&self, stats: &PodStats) -> DiskUse {
-        let is_of_images =
-            matches!(self.signal, Signal::ImageFsAvailable | Signal::ImageFsInodesFree);
-        let (layers, others) = match self.has_image_fs {
-            true => (is_of_images, !is_of_images),
-            false => (true, true),
-        };
-        let mut sum = if others { stats.volumes } else { DiskUse::default() };
-        for container in stats.containers.values() {
-            sum = if layers { sum.plus(container.writable_layer) } else { sum };
-            sum = if others { sum.plus(container.logs) } else { sum };
+        let mut sum = DiskUse::default();
+        if self.contents.has_volumes_and_logs {
+            sum = stats.containers.values().map(|it| it.logs).fold(stats.volumes, DiskUse::plus);
+        }
+        if self.contents.has_writable_layers {
+            sum = stats.containers.values().map(|it| it.writable_layer).fold(sum, DiskUse::plus);
         }
         sum
     }

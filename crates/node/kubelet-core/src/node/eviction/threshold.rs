@@ -23,10 +23,14 @@ pub enum Signal {
     NodeFsAvailable,
     /// `nodefs.inodesFree`
     NodeFsInodesFree,
-    /// `imagefs.available`: the disk with images and containers' writable layers.
+    /// `imagefs.available`: the disk with images.
     ImageFsAvailable,
     /// `imagefs.inodesFree`
     ImageFsInodesFree,
+    /// `containerfs.available`: the disk with containers' writable layers.
+    ContainerFsAvailable,
+    /// `containerfs.inodesFree`
+    ContainerFsInodesFree,
     /// `pid.available`
     PidAvailable,
 }
@@ -34,17 +38,17 @@ pub enum Signal {
 use NodeConditionType::{DiskPressure, MemoryPressure, PidPressure};
 
 /// Each signal with its name, its condition, and the resource that the node is low on.
-const SIGNALS: [(Signal, &str, NodeConditionType, &str); 7] = [
+const SIGNALS: [(Signal, &str, NodeConditionType, &str); 9] = [
     (Signal::MemoryAvailable, "memory.available", MemoryPressure, "memory"),
     (Signal::AllocatableMemoryAvailable, "allocatableMemory.available", MemoryPressure, "memory"),
     (Signal::NodeFsAvailable, "nodefs.available", DiskPressure, "ephemeral-storage"),
     (Signal::NodeFsInodesFree, "nodefs.inodesFree", DiskPressure, "inodes"),
     (Signal::ImageFsAvailable, "imagefs.available", DiskPressure, "ephemeral-storage"),
     (Signal::ImageFsInodesFree, "imagefs.inodesFree", DiskPressure, "inodes"),
+    (Signal::ContainerFsAvailable, "containerfs.available", DiskPressure, "ephemeral-storage"),
+    (Signal::ContainerFsInodesFree, "containerfs.inodesFree", DiskPressure, "inodes"),
     (Signal::PidAvailable, "pid.available", PidPressure, "pids"),
 ];
-/// Signals that upstream accepts but overrides, because containers are on nodefs or imagefs.
-const OF_CONTAINER_FS: [&str; 2] = ["containerfs.available", "containerfs.inodesFree"];
 
 impl Signal {
     fn row(self) -> &'static (Signal, &'static str, NodeConditionType, &'static str) {
@@ -74,16 +78,19 @@ impl Signal {
         self.row().3
     }
 
-    /// Finds a signal by name; `None` for one that is overridden.
+    /// Whether it is a signal of containerfs, whose thresholds are derived and not configured.
+    pub(super) fn is_of_container_fs(self) -> bool {
+        matches!(self, Signal::ContainerFsAvailable | Signal::ContainerFsInodesFree)
+    }
+
+    /// Finds a signal by name; `None` for one that upstream accepts but overrides.
     fn parse(name: &str) -> Result<Option<Signal>, String> {
-        let found = SIGNALS.iter().find(|row| row.1 == name).map(|row| row.0);
-        match found {
-            None if !OF_CONTAINER_FS.contains(&name) => {
-                let known: Vec<&str> = SIGNALS.iter().map(|row| row.1).collect();
-                Err(format!("unsupported eviction signal {name:?}: use {}", known.join(", ")))
-            }
-            found => Ok(found),
-        }
+        let Some(row) = SIGNALS.iter().find(|row| row.1 == name) else {
+            let configurable = SIGNALS.iter().filter(|row| !row.0.is_of_container_fs());
+            let known: Vec<&str> = configurable.map(|row| row.1).collect();
+            return Err(format!("unsupported eviction signal {name:?}: use {}", known.join(", ")));
+        };
+        Ok((!row.0.is_of_container_fs()).then_some(row.0))
     }
 }
 
@@ -140,6 +147,16 @@ impl Threshold {
     pub fn is_hard(&self) -> bool {
         self.grace_period.is_zero()
     }
+
+    /// The threshold that containerfs inherits from this one, if this one is of nodefs.
+    pub(super) fn for_container_fs(&self) -> Option<Threshold> {
+        let signal = match self.signal {
+            Signal::NodeFsAvailable => Signal::ContainerFsAvailable,
+            Signal::NodeFsInodesFree => Signal::ContainerFsInodesFree,
+            _ => return None,
+        };
+        Some(Threshold { signal, ..self.clone() })
+    }
 }
 
 /// The configured thresholds, as strings by signal name.
@@ -169,10 +186,10 @@ pub fn default_hard() -> BTreeMap<String, String> {
 }
 
 impl ThresholdConfig {
-    /// The configured signals that are ignored, because containers have no separate file system.
+    /// The configured signals that are ignored, because containerfs has derived thresholds.
     pub fn overridden(&self) -> impl Iterator<Item = &str> {
         let names = self.hard.keys().chain(self.soft.keys()).map(String::as_str);
-        names.filter(|name| OF_CONTAINER_FS.contains(name))
+        names.filter(|name| Signal::parse(name) == Ok(None))
     }
 
     /// Parses the thresholds. A hard threshold on node memory also applies to allocatable memory.
