@@ -183,6 +183,10 @@ impl StatefulSetSync<'_> {
         self.view.spec().update_strategy().type_() != "OnDelete"
     }
 
+    fn rolls_in_batches(&self) -> bool {
+        self.ctx.config.features.has(Feature::MaxUnavailableStatefulSet)
+    }
+
     fn partition(&self) -> Option<i64> {
         self.view.spec().update_strategy().rolling_update().partition()
     }
@@ -293,6 +297,8 @@ impl StatefulSetSync<'_> {
     fn revision_for(&self, ordinal: i64) -> &Revision<'_> {
         let kept = match self.partition() {
             Some(partition) => partition,
+            // A new Pod of the current revision would be deleted as unavailable, over and over.
+            None if self.rolls_in_batches() && !self.is_ordered() => 0,
             None => self.view.status().current_replicas().unwrap_or(0),
         };
         if self.is_rolling() && ordinal < self.start() + kept { self.current } else { self.update }
@@ -332,9 +338,14 @@ impl StatefulSetSync<'_> {
     }
 
     fn delete(&self, pod: &Member<'_>) -> Plan {
+        self.report_deletion(pod, Write::delete(PODS, pod.object))
+    }
+
+    /// Plans a Pod's deletion with its Events.
+    fn report_deletion(&self, pod: &Member<'_>, deletion: Write) -> Plan {
         let name = &pod.object.key.name;
         let event = self.success_event("SuccessfulDelete", "Delete", name);
-        let mut plan = Plan::none().then_reported(Write::delete(PODS, pod.object), event);
+        let mut plan = Plan::none().then_reported(deletion, event);
         plan.on_refusal = Some(self.failure_event("FailedDelete", "Delete", name));
         plan
     }
@@ -368,7 +379,7 @@ impl StatefulSetSync<'_> {
     /// `MaxUnavailableStatefulSet` is enabled.
     fn roll(&self, waiting: Plan) -> Plan {
         let first = self.start() + self.partition().unwrap_or(0);
-        if self.ctx.config.features.has(Feature::MaxUnavailableStatefulSet) {
+        if self.rolls_in_batches() {
             return self.roll_in_batches(first, waiting);
         }
 
@@ -385,6 +396,9 @@ impl StatefulSetSync<'_> {
 
     /// Deletes as many outdated Pods from the ordinal `first` on as `maxUnavailable` allows.
     /// Missing Pods and those below the partition count as unavailable too.
+    ///
+    /// Outdated Pods that are unavailable are all deleted: that costs no availability, and nothing
+    /// else ends a rollout of a bad image. An OrderedReady set gets here only without such Pods.
     fn roll_in_batches(&self, first: i64, waiting: Plan) -> Plan {
         let range = self.ordinals();
         let replicas = self.pods.iter().filter(|pod| range.contains(&pod.ordinal));
@@ -395,8 +409,15 @@ impl StatefulSetSync<'_> {
         let outdated = alive
             .rev()
             .filter(|pod| pod.ordinal >= first && revision_of(pod.object) != self.update.name());
-        let batch = outdated.take(usize::try_from(room).unwrap_or(0));
-        slow_start(waiting, batch.map(|pod| self.delete(pod)))
+        let unavailable = outdated.clone().filter(|pod| !self.is_available(pod));
+        let batch = outdated.filter(|pod| self.is_available(pod));
+        let batch = batch.take(usize::try_from(room).unwrap_or(0));
+
+        // A Pod that has become available in the meantime needs room like the others.
+        let repairs = unavailable.map(|pod| {
+            self.report_deletion(pod, Write::delete(PODS, pod.object).if_unchanged(pod.object))
+        });
+        slow_start(waiting, repairs.chain(batch.map(|pod| self.delete(pod))))
     }
 
     /// A percentage is rounded down, but not below 1.

@@ -1,6 +1,6 @@
 //! Events, labels and other details whose expected values come from upstream's `pkg/controller`.
 
-use knarr_api_core::{ClientError, Reason, Status};
+use knarr_api_core::{ClientError, Feature, Features, Reason, Status};
 use knarr_controllers_core as controllers;
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{Controller, Execution, Step, Write};
@@ -276,6 +276,61 @@ fn daemon_set_revisions_in_use_count_towards_the_history_limit() {
     let mut numbers: Vec<_> = revisions.iter().map(|it| it["revision"].as_i64().unwrap()).collect();
     numbers.sort_unstable();
     assert_eq!(numbers, [1, 3]);
+}
+
+/// A Parallel StatefulSet of five available Pods, with the gate `MaxUnavailableStatefulSet`.
+fn parallel_stateful_set(update_strategy: Value) -> Sim {
+    let mut set = workload("StatefulSet", 5);
+    set["spec"]["podManagementPolicy"] = "Parallel".into();
+    set["spec"]["updateStrategy"] = update_strategy;
+
+    let features = Features::default().with(Feature::MaxUnavailableStatefulSet, true);
+    let mut sim = Sim::with_features(vec![controllers::stateful_set::controller()], features);
+    sim.put(set);
+    sim.settle();
+    sim.nodes_work(5);
+    sim.settle();
+    sim
+}
+
+fn make_unready(sim: &mut Sim, ordinal: usize) {
+    let mut pod = sim.all("pods").remove(ordinal);
+    pod["status"]["conditions"][0]["status"] = "False".into();
+    sim.put(pod);
+}
+
+/// Updates the image, and lets deleted Pods end. Returns the Pods' images; no new Pod gets ready.
+fn roll_out(sim: &mut Sim, image: &str) -> Vec<String> {
+    edit(sim, "statefulsets", with_image(image));
+    sim.nodes_work(0);
+    sim.settle();
+
+    let pods = sim.all("pods");
+    let images = pods.iter().map(|pod| pod["spec"]["containers"][0]["image"].as_str().unwrap());
+    images.map(String::from).collect()
+}
+
+#[test]
+fn parallel_stateful_set_recovers_from_a_bad_image() {
+    let mut sim = parallel_stateful_set(json!({"rollingUpdate": {"partition": 0}}));
+    assert_eq!(roll_out(&mut sim, "bad"), ["v1", "v1", "v1", "v1", "bad"]);
+    assert_eq!(roll_out(&mut sim, "v2"), ["v1", "v1", "v1", "v1", "v2"]);
+}
+
+#[test]
+fn unavailable_pods_from_the_partition_on_are_replaced_and_all_count_against_max_unavailable() {
+    let rolling_update = json!({"partition": 1, "maxUnavailable": 3});
+    let mut sim = parallel_stateful_set(json!({"rollingUpdate": rolling_update}));
+    make_unready(&mut sim, 0);
+    make_unready(&mut sim, 1);
+    assert_eq!(roll_out(&mut sim, "v2"), ["v1", "v2", "v1", "v1", "v2"]);
+}
+
+#[test]
+fn unavailable_pod_of_a_stateful_set_without_a_partition_is_replaced_only_once() {
+    let mut sim = parallel_stateful_set(json!({"type": "RollingUpdate"}));
+    make_unready(&mut sim, 0);
+    assert_eq!(roll_out(&mut sim, "v2"), ["v2", "v1", "v1", "v1", "v1"]);
 }
 
 fn service(ports: Value) -> Value {
