@@ -7,6 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "deviceplugin.proto",
         "dra.proto",
         "dra_health.proto",
+        "dra_health_v1.proto",
         "dra_v1beta1.proto",
         "pluginregistration.proto",
         "podresources.proto",

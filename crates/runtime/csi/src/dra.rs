@@ -8,7 +8,8 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::claims::ClaimRecord;
-use crate::dra_health_wire::dra_resource_health_client::DraResourceHealthClient;
+use crate::dra_health_v1_wire::dra_resource_health_client as health_v1;
+use crate::dra_health_wire::dra_resource_health_client as health_v1alpha1;
 use crate::dra_health_wire::{NodeWatchResourcesRequest, NodeWatchResourcesResponse};
 use crate::dra_wire::v1::{
     Claim, NodePrepareResourcesRequest, NodePrepareResourcesResponse,
@@ -21,6 +22,7 @@ use crate::error::PluginError;
 /// The call timeout.
 const TIMEOUT: Duration = Duration::from_secs(45);
 const V1: &str = "v1.DRAPlugin";
+const HEALTH_V1: &str = "v1.DRAResourceHealth";
 /// The supported gRPC services, as plugins name them.
 pub(crate) const SERVICES: [&str; 2] = [V1, "v1beta1.DRAPlugin"];
 
@@ -28,7 +30,7 @@ pub(crate) const SERVICES: [&str; 2] = [V1, "v1beta1.DRAPlugin"];
 #[derive(Clone)]
 pub struct DraDriver {
     service: Service,
-    health: DraResourceHealthClient<Channel>,
+    health: HealthService,
 }
 
 /// A client for the driver's API version.
@@ -36,6 +38,13 @@ pub struct DraDriver {
 enum Service {
     V1(v1::dra_plugin_client::DraPluginClient<Channel>),
     V1Beta1(v1beta1::dra_plugin_client::DraPluginClient<Channel>),
+}
+
+/// A client for the version of the driver's health service.
+#[derive(Clone)]
+enum HealthService {
+    V1(health_v1::DraResourceHealthClient<Channel>),
+    V1Alpha1(health_v1alpha1::DraResourceHealthClient<Channel>),
 }
 
 fn with_timeout<T>(message: T) -> Request<T> {
@@ -78,8 +87,15 @@ impl DraDriver {
     /// A client for the first of a driver's services that is supported. It does not connect yet.
     pub(crate) fn at(socket: &Path, services: &[String]) -> Result<Self, PluginError> {
         let channel = connect(socket)?;
+
+        // A driver may serve v1alpha1 without announcing it.
+        let health = if services.iter().any(|service| service == HEALTH_V1) {
+            HealthService::V1(health_v1::DraResourceHealthClient::new(channel.clone()))
+        } else {
+            HealthService::V1Alpha1(health_v1alpha1::DraResourceHealthClient::new(channel.clone()))
+        };
+
         let mut known = services.iter().filter(|one| SERVICES.contains(&&***one));
-        let health = DraResourceHealthClient::new(channel.clone());
         let service = match known.next() {
             Some(service) if service != V1 => {
                 Service::V1Beta1(v1beta1::dra_plugin_client::DraPluginClient::new(channel))
@@ -94,7 +110,11 @@ impl DraDriver {
     /// # Errors
     /// The driver does not provide the stream.
     pub async fn watch_health(&mut self) -> Result<Streaming<NodeWatchResourcesResponse>, Status> {
-        let stream = self.health.node_watch_resources(NodeWatchResourcesRequest {}).await?;
+        let request = NodeWatchResourcesRequest {};
+        let stream = match &mut self.health {
+            HealthService::V1(driver) => driver.node_watch_resources(request).await?,
+            HealthService::V1Alpha1(driver) => driver.node_watch_resources(request).await?,
+        };
         Ok(stream.into_inner())
     }
 

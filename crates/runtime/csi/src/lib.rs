@@ -28,13 +28,15 @@ mod generated {
             tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1beta1");
         }
     }
-    pub mod dra_health {
+    // The DRA health service. Its v1 refers to this module by the package's name.
+    pub mod v1alpha1 {
         tonic::include_proto!("v1alpha1");
     }
     pub mod device {
         tonic::include_proto!("v1beta1");
     }
-    pub mod pod_resources {
+    // PodResources and the DRA health service share this package.
+    pub mod v1 {
         tonic::include_proto!("v1");
     }
     pub mod registration {
@@ -49,8 +51,8 @@ pub use dra::DraDriver;
 pub use driver::{Driver, Drivers};
 pub use error::{Fault, PluginError};
 pub use generated::{
-    csi as wire, device as device_wire, dra as dra_wire, dra_health as dra_health_wire,
-    pod_resources as pod_resources_wire, registration as registration_wire,
+    csi as wire, device as device_wire, dra as dra_wire, registration as registration_wire,
+    v1 as dra_health_v1_wire, v1 as pod_resources_wire, v1alpha1 as dra_health_wire,
 };
 pub use plugins::{Announcement, Plugins};
 pub use volumes::{Mount, Volumes};

@@ -4,6 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use knarr_csi::dra_health_v1_wire::dra_resource_health_server as health_v1;
+use knarr_csi::dra_health_wire::dra_resource_health_server as health_v1alpha1;
+use knarr_csi::dra_health_wire::{NodeWatchResourcesRequest, NodeWatchResourcesResponse};
 use knarr_csi::dra_wire::v1::dra_plugin_server::{DraPlugin, DraPluginServer};
 use knarr_csi::dra_wire::v1::*;
 use knarr_csi::dra_wire::v1beta1::dra_plugin_server as v1beta1;
@@ -19,6 +22,7 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
 type Answer<T> = Result<Response<T>, Status>;
+type HealthStream = tokio_stream::Once<Result<NodeWatchResourcesResponse, Status>>;
 
 /// A fake driver that records its calls and can refuse them.
 #[derive(Clone)]
@@ -26,7 +30,8 @@ struct Fake {
     dir: PathBuf,
     calls: Arc<Mutex<Vec<String>>>,
     refusal: Arc<Mutex<&'static str>>,
-    version: &'static str,
+    /// The services that it announces, separated by spaces.
+    services: &'static str,
 }
 
 impl Fake {
@@ -89,9 +94,35 @@ impl v1beta1::DraPlugin for Fake {
 }
 
 #[tonic::async_trait]
+impl health_v1::DraResourceHealth for Fake {
+    type NodeWatchResourcesStream = HealthStream;
+
+    async fn node_watch_resources(
+        &self,
+        _: Request<NodeWatchResourcesRequest>,
+    ) -> Answer<HealthStream> {
+        self.called("health v1");
+        Ok(Response::new(tokio_stream::once(Ok(NodeWatchResourcesResponse::default()))))
+    }
+}
+
+#[tonic::async_trait]
+impl health_v1alpha1::DraResourceHealth for Fake {
+    type NodeWatchResourcesStream = HealthStream;
+
+    async fn node_watch_resources(
+        &self,
+        _: Request<NodeWatchResourcesRequest>,
+    ) -> Answer<HealthStream> {
+        self.called("health v1alpha1");
+        Ok(Response::new(tokio_stream::once(Ok(NodeWatchResourcesResponse::default()))))
+    }
+}
+
+#[tonic::async_trait]
 impl Registration for Fake {
     async fn get_info(&self, _: Request<InfoRequest>) -> Answer<PluginInfo> {
-        let supported_versions = vec![self.version.to_owned()];
+        let supported_versions = self.services.split(' ').map(str::to_owned).collect();
         Ok(Response::new(PluginInfo {
             r#type: "DRAPlugin".to_owned(),
             name: "gpu.test".to_owned(),
@@ -119,13 +150,13 @@ struct Fixture {
 
 impl Fixture {
     /// Waits until the driver is notified of its registration status.
-    async fn with(version: &'static str) -> (Self, String) {
+    async fn with(services: &'static str) -> (Self, String) {
         let dir = tempfile::tempdir().unwrap();
         let fake = Fake {
             dir: dir.path().to_owned(),
             calls: Arc::default(),
             refusal: Arc::default(),
-            version,
+            services,
         };
 
         let registry = dir.path().join("registry");
@@ -134,6 +165,8 @@ impl Fixture {
         let server = Server::builder()
             .add_service(DraPluginServer::new(fake.clone()))
             .add_service(v1beta1::DraPluginServer::new(fake.clone()))
+            .add_service(health_v1::DraResourceHealthServer::new(fake.clone()))
+            .add_service(health_v1alpha1::DraResourceHealthServer::new(fake.clone()))
             .add_service(RegistrationServer::new(fake.clone()));
         tokio::spawn(server.serve_with_incoming(UnixListenerStream::new(socket)));
 
@@ -195,6 +228,22 @@ async fn v1beta1_dra_driver_is_called_with_v1beta1() {
     fixture.claims().prepare(&fixture.pod("a"), &claim()).await.unwrap();
     assert_eq!(fixture.fake.calls(), ["as in v1beta1", "prepare gpu records=1"]);
     fixture.claims().unprepare(&fixture.pod("a")).await.unwrap();
+}
+
+#[tokio::test]
+async fn device_health_is_watched_with_v1_if_the_driver_announces_it() {
+    for (services, call) in [
+        ("v1.DRAPlugin v1alpha1.DRAResourceHealth v1.DRAResourceHealth", "health v1"),
+        ("v1.DRAPlugin v1alpha1.DRAResourceHealth", "health v1alpha1"),
+        ("v1.DRAPlugin", "health v1alpha1"),
+    ] {
+        let (fixture, _) = Fixture::with(services).await;
+        let mut driver = fixture.plugins.dra.get("gpu.test").unwrap();
+
+        let mut stream = driver.watch_health().await.unwrap();
+        assert!(stream.message().await.unwrap().is_some());
+        assert_eq!(fixture.fake.calls(), [call], "{services}");
+    }
 }
 
 #[tokio::test]
