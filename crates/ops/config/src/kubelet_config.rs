@@ -430,6 +430,14 @@ mod tests {
     }
 
     #[test]
+    fn only_a_limited_event_rate_is_reported_as_unused() {
+        let unused =
+            |qps: u32| converted(&format!("apiVersion: {VERSION}\neventRecordQPS: {qps}")).unused;
+        assert_eq!(unused(50), ["eventRecordQPS"]);
+        assert!(unused(0).is_empty());
+    }
+
+    #[test]
     fn all_rejected_kubelet_configuration_fields_are_listed() {
         let fields = "maxpods: 5\ncpuCFSQuota: false\nport: '5'\nauthentication:\n  \
             anonymous: {enabled: true}\n  webhok: {}\nlogging: 1\nfeatureGates: {A: 1234}\n\

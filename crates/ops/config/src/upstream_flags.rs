@@ -229,6 +229,9 @@ mod tests {
         let (rest, notes) = check("knarr -v 2 kube-scheduler --kube-api-qps -1 --colour").unwrap();
         assert_eq!(rest, "kube-scheduler -v 2 --colour");
         assert!(notes[0].starts_with("--kube-api-qps has no effect: "), "{notes:?}");
+
+        let line = "knarr kube-controller-manager --concurrent-disruption-syncs=5";
+        assert_eq!(check(line).unwrap().1.len(), 1);
     }
 
     /// The defaults are those in the components' `--help`.
