@@ -242,6 +242,15 @@ async fn grpc_message_split_across_frames_is_reassembled() {
     assert_eq!(pb::RangeResponse::decode(answer).unwrap().kvs[0].value, "v");
 }
 
+/// kube-apiserver v1.37 falls back to paginated ranges on this code, and on no other.
+#[tokio::test]
+async fn range_stream_is_answered_with_unimplemented() {
+    let served = Served::new().await;
+    let send = served.connect(65_535).await;
+    let (_, end) = call(send, "KV/RangeStream", vec![framed(&range("k"))]).await;
+    assert_eq!(end["grpc-status"], "12", "{end:?}");
+}
+
 #[tokio::test]
 async fn malformed_grpc_message_fails_its_call_but_not_the_connection() {
     let served = Served::new().await;
