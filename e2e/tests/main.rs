@@ -61,6 +61,7 @@ mod isolation;
 mod kept_data;
 mod kubeadm;
 mod kubectl;
+mod kubectl_versions;
 mod laptop;
 mod life;
 mod local_clusters;

@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use knarr_api_core::json::{elements, text};
 use knarr_gostd_core::percent;
 use knarr_json_core::Value;
+use knarr_printers_core::Change;
 
 use crate::fields::{self, host_port, is_set, or, plain, quantity, sorted, string, strings};
 use crate::page::Page;
@@ -15,8 +16,8 @@ use crate::page::Page;
 const PROBES: [(&str, &str); 3] =
     [("Liveness", "livenessProbe"), ("Readiness", "readinessProbe"), ("Startup", "startupProbe")];
 
-const PROBE_TIMING: &str = "delay={initialDelaySeconds|0}s timeout={timeoutSeconds|0}s \
-    period={periodSeconds|0}s #success={successThreshold|0} #failure={failureThreshold|0}";
+const PROBE_TIMING: &str =
+    "delay={initialDelaySeconds|0}s timeout={timeoutSeconds|0}s period={periodSeconds|0}s";
 
 /// Whether a spec is a Pod's own or a template's, which is indented.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -99,9 +100,19 @@ fn write_overview(page: &mut Page<'_>, container: &Value, status: &Value) {
         if probe.is_object() {
             let action = probe_action(page, probe);
             let timing = page.fill(probe, PROBE_TIMING);
-            page.line(format!("    {title}:\t{action} {timing}"));
+            let thresholds = probe_thresholds(page, probe);
+            page.line(format!("    {title}:\t{action} {timing} {thresholds}"));
         }
     }
+}
+
+fn probe_thresholds(page: &Page<'_>, probe: &Value) -> String {
+    let template = if page.has(Change::ProbeThresholdNames) {
+        "successThreshold={successThreshold|0} failureThreshold={failureThreshold|0}"
+    } else {
+        "#success={successThreshold|0} #failure={failureThreshold|0}"
+    };
+    page.fill(probe, template)
 }
 
 pub(crate) fn resources(page: &mut Page<'_>, indent: &str, resources: &Value) {

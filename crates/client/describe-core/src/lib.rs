@@ -41,6 +41,7 @@ use jiff::{Timestamp, Zoned};
 use knarr_api_core::ClientError;
 use knarr_api_core::json::text;
 use knarr_json_core::Value;
+use knarr_printers_core::Change;
 
 use crate::events::Search;
 pub use crate::fields::selector;
@@ -73,6 +74,9 @@ impl From<&ClientError> for Error {
         Self::Request(error.clone())
     }
 }
+
+/// Whether a change applies to the server. It is called only if the text depends on the result.
+pub type HasChange<'a> = &'a dyn Fn(Change) -> bool;
 
 type Outcome = Result<(), Error>;
 type Describer = fn(&mut Page<'_>, &Value) -> Outcome;
@@ -128,7 +132,7 @@ pub fn requests(object: &Value, events: Events) -> Vec<Request> {
     // Run the describer without answers to collect its requests, so that the two cannot disagree.
     let answers = Answers::new();
     let now = Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC);
-    let mut page = Page::new(&answers, &now);
+    let mut page = Page::new(&answers, &now, &|_| false);
     _ = render(&mut page, object, events);
     page.into_requests()
 }
@@ -142,27 +146,28 @@ pub fn describe(
     events: Events,
     answers: &Answers,
     now: &Zoned,
+    has_change: HasChange<'_>,
 ) -> Result<String, Error> {
-    let mut page = Page::new(answers, now);
+    let mut page = Page::new(answers, now, has_change);
     render(&mut page, object, events)?;
     Ok(page.finish())
 }
 
-/// The lines of the description without Events, unaligned, with the objects that they name.
+/// The lines of 1.36's description without Events, unaligned, with the objects that they name.
 ///
 /// # Errors
 /// As [`describe`].
 pub fn outline(object: &Value, answers: &Answers, now: &Zoned) -> Result<Vec<Line>, Error> {
-    let mut page = Page::new(answers, now);
+    let mut page = Page::new(answers, now, &|_| false);
     render(&mut page, object, Events::Hide)?;
     Ok(page.into_lines())
 }
 
 /// The section `Pod Template` as `kubectl rollout` prints it: with tabs, not aligned.
-pub fn pod_template(template: &Value) -> String {
+pub fn pod_template(template: &Value, has_change: HasChange<'_>) -> String {
     let answers = Answers::new();
     let now = Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC);
-    let mut page = Page::new(&answers, &now);
+    let mut page = Page::new(&answers, &now, has_change);
     pod::template(&mut page, template);
     page.unaligned()
 }

@@ -17,10 +17,10 @@ use jiff::{Timestamp, Zoned};
 use knarr_api_core::ClientError;
 use knarr_api_core::json::elements;
 use knarr_json_core::Value;
-use knarr_printers_core::{TabWriter, terminal};
+use knarr_printers_core::{Change, TabWriter, terminal};
 
 use crate::fields::{self, is_set, members, shorten, string};
-use crate::{Answers, Line, Reference, Request, outline};
+use crate::{Answers, HasChange, Line, Reference, Request, outline};
 
 pub(crate) const NAME: &str = "Name:\t{metadata.name}";
 pub(crate) const NAMESPACE: &str = "Namespace:\t{metadata.namespace@Namespace}";
@@ -54,6 +54,7 @@ pub(crate) const CONDITIONS: Table = Table {
 pub(crate) struct Page<'a> {
     answers: &'a Answers,
     now: &'a Zoned,
+    has_change: HasChange<'a>,
     requests: Vec<Request>,
     writer: TabWriter,
     /// The index of the line that is being written.
@@ -101,10 +102,10 @@ fn member<'v>(root: &'v Value, path: &str) -> &'v Value {
 }
 
 impl<'a> Page<'a> {
-    pub(crate) fn new(answers: &'a Answers, now: &'a Zoned) -> Self {
+    pub(crate) fn new(answers: &'a Answers, now: &'a Zoned, has_change: HasChange<'a>) -> Self {
         let writer = TabWriter::for_descriptions();
         let (requests, line, references) = Default::default();
-        Self { answers, now, requests, writer, line, references, prefix: "" }
+        Self { answers, now, has_change, requests, writer, line, references, prefix: "" }
     }
 
     pub(crate) fn into_requests(self) -> Vec<Request> {
@@ -135,6 +136,10 @@ impl<'a> Page<'a> {
 
     pub(crate) fn now(&self) -> Timestamp {
         self.now.timestamp()
+    }
+
+    pub(crate) fn has(&self, change: Change) -> bool {
+        (self.has_change)(change)
     }
 
     /// Records a request, and returns its answer: null if there is none.

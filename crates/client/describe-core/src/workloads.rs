@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use knarr_api_core::ClientError;
 use knarr_api_core::json::{elements, text};
 use knarr_json_core::Value;
-use knarr_printers_core::cells;
+use knarr_printers_core::{Change, cells};
 
 use crate::fields::{self, is_controlled_by, is_set, name, namespace, or, sorted};
 use crate::page::{CREATED, NAME, NAMESPACE, Page, Table};
@@ -100,8 +100,15 @@ pub(crate) fn daemon_set(page: &mut Page<'_>, set: &Value) -> Outcome {
 pub(crate) fn stateful_set(page: &mut Page<'_>, set: &Value) -> Outcome {
     let spec = &set["spec"];
     let pods_line = pods_status(page, set, &selector(set))?;
+    let shows_policies = page.has(Change::StatefulSetPolicies);
 
     page.header(set, &[NAME, NAMESPACE, CREATED, SELECTOR]);
+    if shows_policies {
+        page.lines(
+            spec,
+            &["?Service Name:\t{serviceName}", "?Pod Management Policy:\t{podManagementPolicy}"],
+        );
+    }
     page.lines(
         set,
         &[
@@ -112,6 +119,16 @@ pub(crate) fn stateful_set(page: &mut Page<'_>, set: &Value) -> Outcome {
     let rolling = &spec["updateStrategy"]["rollingUpdate"];
     if is_set(&rolling["partition"]) {
         page.lines(rolling, &["  Partition:\t{partition}", "?  MaxUnavailable:\t{maxUnavailable}"]);
+    }
+    if shows_policies {
+        page.section(
+            &spec["persistentVolumeClaimRetentionPolicy"],
+            &[
+                "Persistent Volume Claim Retention Policy:",
+                "  WhenDeleted:\t{whenDeleted}",
+                "  WhenScaled:\t{whenScaled}",
+            ],
+        );
     }
 
     page.line(pods_line);

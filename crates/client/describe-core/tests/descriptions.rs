@@ -83,7 +83,7 @@ pub fn describe_in(cluster: &Value, object: &Value) -> Result<String, Error> {
         .into_iter()
         .map(|request| (request.clone(), answer(cluster, &request)))
         .collect();
-    describe(object, Events::Show, &answers, &now())
+    describe(object, Events::Show, &answers, &now(), &|_| false)
 }
 
 #[test]
@@ -95,6 +95,38 @@ fn descriptions_match_kubectl() {
         let actual = descriptions.collect::<Vec<_>>().join("\n\n");
         golden::check_recorded_script(&test_path!(format!("recorded/{name}.txt")), |_| actual);
     }
+}
+
+#[test]
+fn stateful_set_with_a_probe_matches_kubectl_1_37() {
+    let labels = json!({"app": "db"});
+    let probe = json!({"tcpSocket": {"port": 1}, "successThreshold": 1, "failureThreshold": 3});
+    let container = json!({"name": "db", "image": "db", "livenessProbe": probe});
+    let spec = json!({
+        "serviceName": "db", "podManagementPolicy": "Parallel", "replicas": 1,
+        "selector": {"matchLabels": labels},
+        "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}},
+        "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Delete", "whenScaled": "Retain"},
+        "template": {"metadata": {"labels": labels}, "spec": {"containers": [container]}},
+    });
+    let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "spec": spec});
+
+    let text = describe(&set, Events::Hide, &Answers::new(), &now(), &|_| true).unwrap();
+
+    let policies = "\
+Annotations:            <none>
+Service Name:           db
+Pod Management Policy:  Parallel
+Replicas:               1 desired | 0 total
+Update Strategy:        RollingUpdate
+  Partition:            0
+Persistent Volume Claim Retention Policy:
+  WhenDeleted:  Delete
+  WhenScaled:   Retain
+Pods Status:    0 Running / 0 Waiting / 0 Succeeded / 0 Failed
+";
+    assert!(text.contains(policies), "{text}");
+    assert!(text.contains(" period=0s successThreshold=1 failureThreshold=3\n"), "{text}");
 }
 
 #[test]
@@ -141,7 +173,7 @@ fn describe_fails_only_if_an_essential_request_fails() {
         let object = object(kind);
         let refused = |request: Request| (request, Err(refusal(Reason::Forbidden, "denied")));
         let answers: Answers = requests(&object, Events::Show).into_iter().map(refused).collect();
-        describe(&object, Events::Show, &answers, &now())
+        describe(&object, Events::Show, &answers, &now(), &|_| false)
     };
     for kind in ["ConfigMap", "Namespace", "PersistentVolumeClaim", "ReplicationController"] {
         assert_eq!(forbidden(kind).unwrap_err().to_string(), "denied", "{kind}");

@@ -53,7 +53,7 @@ proptest! {
         let replacements = [json!(null), json!(-1), json!(hostile), json!([hostile]), json!({})];
         let mut object = which.get(OBJECTS.as_slice()).clone();
         damage(&mut object, &walk, how.get(&replacements).clone());
-        if let Ok(text) = describe(&object, Events::Show, &Answers::new(), &now()) {
+        if let Ok(text) = describe(&object, Events::Show, &Answers::new(), &now(), &|_| true) {
             prop_assert!(!text.contains(['\x1b', '\r']), "{}", text);
         }
     }

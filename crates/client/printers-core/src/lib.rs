@@ -17,6 +17,7 @@
 extern crate alloc;
 
 pub mod cells;
+mod changes;
 pub mod colour;
 mod custom_columns;
 mod flags;
@@ -31,6 +32,7 @@ pub mod terminal;
 
 use alloc::string::String;
 
+pub use changes::Change;
 pub use flags::{GetOutput, OutputFlags, ReadFile};
 pub use knarr_jsonpath_core::MissingKeys;
 pub use knarr_yaml_core as yaml;

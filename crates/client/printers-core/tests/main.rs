@@ -1,6 +1,7 @@
 //! The integration tests of this crate, linked into one executable.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod changes;
 mod get;
 mod printers;
 mod properties;

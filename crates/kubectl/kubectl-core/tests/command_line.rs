@@ -1,16 +1,20 @@
 //! Compares the command table with upstream's flags, and tests properties of the parser.
 
-use knarr_kubeconfig_core::{MemoryHost, PluginPolicy};
+use knarr_kubeconfig_core::{Config, MemoryHost, PluginPolicy, resolve};
 use knarr_kubectl_core::cli::{Action, FlagType, FlagValue, Invocation, Lookup, Table, dispatch};
 use knarr_random_core::Random;
 use knarr_test_runner::seeds;
+
+/// The changes of kubectl 1.37 to `flags.txt`: the command, the old text and the new.
+const CHANGED_FLAGS: [(&str, &str, &str); 2] =
+    [("explain", " o,output=", " max-depth=0 o,output="), ("run", " f,filename=[]", "")];
 
 fn action<'t>(table: &'t Table, args: &[&str]) -> knarr_kubectl_core::Result<Action<'t>> {
     let args: Vec<String> = args.iter().map(|arg| arg.to_string()).collect();
     dispatch(table, &MemoryHost::default(), &args, &mut Vec::new())
 }
 
-fn invocation<'t>(table: &'t Table, args: &[&str]) -> Invocation<'t> {
+pub fn invocation<'t>(table: &'t Table, args: &[&str]) -> Invocation<'t> {
     let Ok(Action::Run(invocation)) = action(table, args) else { panic!("{args:?}") };
     invocation
 }
@@ -27,6 +31,11 @@ fn help_lists_upstream_commands_flags_and_defaults() {
         let shared = text.lines().take_while(|line| !line.starts_with("Options of knarr"));
         let flags = shared.filter_map(|line| line.strip_prefix("    -")?.strip_suffix(':'));
         let shown = |flag: &str| format!(" {}", flag.trim_start_matches('-').replace(", --", ","));
+
+        let expected = match CHANGED_FLAGS.iter().find(|change| change.0 == command) {
+            Some(&(_, old, new)) => expected.replace(old, new),
+            None => expected.to_owned(),
+        };
         assert_eq!(flags.map(shown).collect::<String>(), expected, "{command}");
     }
 }
@@ -45,6 +54,20 @@ fn recorded_change_cause_redacts_credentials() {
     let table = Table::new(&MemoryHost::default());
     let flags = invocation(&table, &["label", "pod/a", "k=v", "--record", "--token", "t"]);
     assert_eq!(flags.change_cause(), "kubectl label pod/a k=v --record=true --token=CLASSIFIED");
+
+    let flags = invocation(&table, &["label", "pod/a", "k=v", "--proxy-url", "http://ada:pw@a"]);
+    assert_eq!(flags.change_cause(), "kubectl label pod/a k=v --proxy-url=CLASSIFIED");
+}
+
+#[test]
+fn proxy_url_flag_sets_the_proxy_of_the_connection() {
+    let host = MemoryHost::default();
+    let table = Table::new(&host);
+    let flags = invocation(&table, &["get", "pods", "-s", "https://a", "--proxy-url", "http://b"]);
+
+    let config = resolve(&host, &Config::default(), &flags.overrides(&host).unwrap()).unwrap();
+
+    assert_eq!(config.transport.proxy_url.as_deref(), Some("http://b"));
 }
 
 #[test]

@@ -7,3 +7,4 @@ mod manifests;
 mod patches;
 mod proxy;
 mod recorded;
+mod reports;

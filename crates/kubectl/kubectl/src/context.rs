@@ -5,11 +5,13 @@ use std::time::Instant;
 
 use knarr_api_core::json::text;
 use knarr_gostd_core::percent;
+use knarr_json_core::Value;
 use knarr_kubeconfig::System;
 use knarr_kubeconfig_core::{Config, Namespace};
 use knarr_kubectl_core::cli::Invocation;
 use knarr_kubectl_core::generate::Generator;
 use knarr_kubectl_core::{Error, Result};
+use knarr_printers_core::Change;
 use knarr_schema_core::Schema;
 
 use crate::api::Api;
@@ -30,6 +32,7 @@ pub(crate) struct Context<'a> {
     config: OnceLock<Result<Config>>,
     namespace: OnceLock<Result<Namespace>>,
     api: OnceLock<Result<Arc<Api>>>,
+    server_version: OnceLock<Result<Value>>,
 }
 
 /// Initializes a cell once, caching a failure too.
@@ -49,8 +52,15 @@ pub(crate) fn platform() -> String {
 
 impl<'a> Context<'a> {
     pub(crate) fn new(flags: &'a Invocation<'a>, version: &'static str) -> Self {
-        let (config, namespace, api) = Default::default();
-        Self { flags, version, discovery: Discovery::default(), config, namespace, api }
+        Self {
+            flags,
+            version,
+            discovery: Discovery::default(),
+            config: OnceLock::new(),
+            namespace: OnceLock::new(),
+            api: OnceLock::new(),
+            server_version: OnceLock::new(),
+        }
     }
 
     fn config(&self) -> Result<&Config> {
@@ -111,6 +121,12 @@ impl<'a> Context<'a> {
             Error::when(server != client, &problem)?;
         }
         Ok(api)
+    }
+
+    /// Whether a change applies to the server. The first call costs a request, so test it last.
+    pub(crate) fn has(&self, change: Change) -> bool {
+        let version = once(&self.server_version, || self.api()?.get("/version"));
+        change.applies_to(version.ok())
     }
 
     pub(crate) fn generator(&self) -> Result<Generator<'_>> {

@@ -1,5 +1,7 @@
 //! Local files, and the manifests of `-f` and `-k`.
 
+use std::io::Write;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::{fs, io};
 
@@ -32,6 +34,15 @@ pub(crate) fn write(file: &Path, bytes: &[u8]) -> Result<()> {
     let dir = file.parent().unwrap_or(file);
     fs::create_dir_all(dir).map_err(failed("mkdir", dir))?;
     fs::write(file, bytes).map_err(failed("open", file))
+}
+
+/// Like [`write()`], but only the owner has access to what it creates.
+pub(crate) fn write_private(file: &Path, bytes: &[u8]) -> Result<()> {
+    let dir = file.parent().unwrap_or(file);
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed("mkdir", dir))?;
+
+    let opened = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(file);
+    opened.map_err(failed("open", file))?.write_all(bytes).map_err(failed("write", file))
 }
 
 /// A private directory that is removed on drop.

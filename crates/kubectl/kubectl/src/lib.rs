@@ -18,18 +18,18 @@ mod download;
 mod files;
 mod kustomize;
 mod output;
+mod plugin;
 mod selection;
 mod streams;
 mod watch;
 mod writer;
 
 use std::ffi::OsString;
-use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 use knarr_kubeconfig::System;
+use knarr_kubectl_core::Result;
 use knarr_kubectl_core::cli::{Action, Table, dispatch};
-use knarr_kubectl_core::{Error, Result};
 
 use crate::context::Context;
 
@@ -57,10 +57,7 @@ fn run(args: &[OsString], version: &'static str) -> Result<()> {
 
     match action? {
         Action::Help(text) => console::print(&text),
-        Action::Plugin { program, args } => {
-            let error = Command::new(&program).args(args).exec();
-            return Err(Error::Verbatim(format!("Error: {program}: {}", files::cause(&error))));
-        }
+        Action::Plugin { program, args } => return Err(plugin::exec(&program, &args)),
         Action::Complete(completion) => commands::complete(completion, version),
         Action::Run(flags) => {
             let cx = Context::new(&flags, version);

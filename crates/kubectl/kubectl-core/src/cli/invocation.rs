@@ -108,7 +108,8 @@ impl<'t> Invocation<'t> {
             let short = flag.shorthand.map(|letter| format!("-{letter}, ")).unwrap_or_default();
             format!("invalid argument {text:?} for \"{short}--{}\" flag: {why}", flag.name)
         })?;
-        let is_secret = matches!(flag.name, "token" | "password");
+        let has_proxy_credentials = flag.name == "proxy-url" && text.contains('@');
+        let is_secret = matches!(flag.name, "token" | "password") || has_proxy_credentials;
         self.recorded +=
             &format!(" --{}={}", flag.name, if is_secret { "CLASSIFIED" } else { text });
         match self.given.get_mut(flag.name) {

@@ -58,6 +58,7 @@ impl Invocation<'_> {
             ("user", &mut overrides.context.user),
             ("namespace", &mut overrides.context.namespace),
             ("server", &mut overrides.cluster.server),
+            ("proxy-url", &mut overrides.cluster.proxy_url),
             ("tls-server-name", &mut overrides.cluster.tls_server_name),
             ("certificate-authority", &mut overrides.cluster.certificate_authority),
             ("client-certificate", &mut overrides.user.client_certificate),

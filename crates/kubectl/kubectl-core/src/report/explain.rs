@@ -9,8 +9,9 @@ use knarr_api_core::json::{items, text};
 use knarr_json_core::Value;
 use knarr_jsonpath_core::go_format;
 
-use crate::Result;
+use crate::cli::Invocation;
 use crate::resource::ApiResource;
+use crate::{Error, Result};
 
 /// A document is not trusted to be free of reference cycles.
 const MAX_DEPTH: usize = 128;
@@ -22,8 +23,22 @@ const ENUM_LIMIT: usize = 4;
 pub enum Depth {
     /// Its fields, with their descriptions.
     Children,
-    /// The names and types at all depths.
-    Recursive,
+    /// The names and types of this many levels.
+    Recursive(usize),
+}
+
+impl Depth {
+    /// The depth that `--recursive` and `--max-depth` select.
+    pub fn from_flags(flags: &Invocation<'_>) -> Result<Self> {
+        let levels = usize::try_from(flags.integer("max-depth"));
+        let levels = levels.map_err(|_| "--max-depth must be non-negative")?;
+
+        if !flags.is_on("recursive") {
+            Error::when(levels > 0, "--max-depth requires --recursive")?;
+            return Ok(Self::Children);
+        }
+        Ok(Self::Recursive(if levels == 0 { MAX_DEPTH } else { levels }))
+    }
 }
 
 struct Page<'a> {
@@ -136,7 +151,7 @@ impl<'a> Page<'a> {
                     field,
                     2 * level,
                 );
-                if self.depth == Depth::Recursive {
+                if matches!(self.depth, Depth::Recursive(levels) if level < levels) {
                     self.write_fields(field, level + 1, ancestors);
                 }
             }

@@ -1,20 +1,49 @@
-//! The tables of `kubectl top`.
+//! `kubectl top`: the choice of metrics, and their tables.
 
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
+use knarr_api_core::FieldSelector;
 use knarr_api_core::json::{items, text};
 use knarr_api_core::quantity::Quantity;
 use knarr_json_core::Value;
 
 use super::align;
 use crate::cli::Invocation;
+use crate::resource::{ApiResource, Mapper};
 use crate::tree::name;
+use crate::{Error, Result};
 
 const MEBIBYTE: i64 = 1 << 20;
 const UNKNOWN: &str = "<unknown>\t<unknown>\t";
+
+/// The resource of NodeMetrics or PodMetrics, in the supported version that the server prefers.
+pub fn metrics_resource<'m>(mapper: &'m Mapper, kind: &str) -> Result<&'m ApiResource> {
+    let resource = mapper.resources().iter().find(|it| {
+        let is_supported = matches!(it.version.as_str(), "v1" | "v1beta1");
+        it.group == "metrics.k8s.io" && it.kind == kind && is_supported
+    });
+    resource.ok_or_else(|| Error::NoMatch("Metrics API not available".to_string()))
+}
+
+/// Whether the Metrics API can evaluate a field selector. Any other needs a list of Pods.
+pub fn is_metrics_selector(selector: &str) -> bool {
+    let Ok(selector) = FieldSelector::parse(selector) else { return false };
+    selector.paths().all(|path| matches!(path, "metadata.name" | "metadata.namespace"))
+}
+
+/// Drops the PodMetrics that belong to none of the Pods.
+pub fn retain_pods(metrics: &mut Vec<Value>, pods: &[Value]) {
+    fn key(object: &Value) -> (&str, &str) {
+        (text(object, "/metadata/namespace"), name(object))
+    }
+
+    let selected: BTreeSet<_> = pods.iter().map(key).collect();
+    metrics.retain(|entry| selected.contains(&key(entry)));
+}
 
 /// Millicores, and bytes of memory and swap.
 #[derive(Clone, Copy, Default)]

@@ -11,6 +11,7 @@ use knarr_kubectl_core::report::{cluster, resources};
 use knarr_kubectl_core::resource::{ApiResource, Mapper};
 use knarr_kubectl_core::tree::name;
 use knarr_kubectl_core::{Error, Result};
+use knarr_printers_core::Change;
 
 use crate::api::Request;
 use crate::context::{Context, platform};
@@ -92,6 +93,7 @@ pub(super) fn explain(cx: &Context<'_>) -> Result<()> {
         (format == "plaintext-openapiv2", "-o plaintext-openapiv2 is not supported; use plaintext"),
         (format != "plaintext", &format!("unrecognized format: {format}")),
     ])?;
+    let depth = Depth::from_flags(flags)?;
 
     let argument = flags.args[0].trim_end_matches('.');
     let mut is_known_type = false;
@@ -126,7 +128,6 @@ pub(super) fn explain(cx: &Context<'_>) -> Result<()> {
     })?;
 
     let path: Vec<_> = fields.split('.').filter(|field| !field.is_empty()).collect();
-    let depth = if flags.is_on("recursive") { Depth::Recursive } else { Depth::Children };
     console::print(&explain::explain(&*cx.openapi(resource)?, resource, &path, depth)?);
     Ok(())
 }
@@ -158,7 +159,7 @@ pub(super) fn dump(cx: &Context<'_>) -> Result<()> {
         "" | "-" => None,
         dir => Some(dir),
     };
-    let save = |file: &str, bytes: &[u8]| save_dump(dir, file, bytes);
+    let save = |file: &str, bytes: &[u8]| save_dump(cx, dir, file, bytes);
 
     let extension = match flags.text("output") {
         format @ ("json" | "yaml") => format,
@@ -194,7 +195,7 @@ pub(super) fn dump(cx: &Context<'_>) -> Result<()> {
 }
 
 /// Writes a file of the dump, or prints it if there is no output directory.
-fn save_dump(dir: Option<&str>, file: &str, bytes: &[u8]) -> Result<()> {
+fn save_dump(cx: &Context<'_>, dir: Option<&str>, file: &str, bytes: &[u8]) -> Result<()> {
     let Some(dir) = dir else {
         console::print_bytes(bytes);
         return Ok(());
@@ -204,7 +205,13 @@ fn save_dump(dir: Option<&str>, file: &str, bytes: &[u8]) -> Result<()> {
     if file.split('/').any(|part| matches!(part, "" | "..")) {
         return Err(format!("invalid name {file:?}").into());
     }
-    files::write(&Path::new(dir).join(file), bytes)
+
+    let path = Path::new(dir).join(file);
+    if cx.has(Change::PrivateDump) {
+        files::write_private(&path, bytes)
+    } else {
+        files::write(&path, bytes)
+    }
 }
 
 fn dumped_namespaces(cx: &Context<'_>) -> Result<Vec<String>> {

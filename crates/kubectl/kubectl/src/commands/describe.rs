@@ -90,7 +90,8 @@ fn describe(cx: &Context<'_>, object: &Value, events: Events) -> Result<String> 
         knarr_describe_core::requests(object, events).into_iter().map(answer).collect();
 
     let now = knarr_os::clock::now().to_zoned(knarr_os::clock::local_zone());
-    knarr_describe_core::describe(object, events, &answers, &now).map_err(|error| match &error {
+    let text = knarr_describe_core::describe(object, events, &answers, &now, &|it| cx.has(it));
+    text.map_err(|error| match &error {
         knarr_describe_core::Error::Request(ClientError::Refused(status)) => {
             knarr_kubectl_core::ServerError::from_status(&status.to_json()).into()
         }

@@ -6,6 +6,7 @@ use knarr_kubectl_core::detach::DetachKeys;
 use knarr_kubectl_core::pods::is_finished;
 use knarr_kubectl_core::tree::name;
 use knarr_kubectl_core::{Error, Result};
+use knarr_printers_core::Change;
 
 use super::pods;
 use crate::console;
@@ -15,7 +16,11 @@ use crate::streams::terminal;
 
 pub(super) fn exec<'a>(cx: &'a Context<'a>) -> Result<()> {
     let flags = cx.flags;
-    if flags.dash.is_none() && flags.args.len() > usize::from(!flags.has_files()) {
+    let has_misplaced_command = match flags.dash {
+        None => flags.args.len() > usize::from(!flags.has_files()),
+        Some(before_dash) => before_dash > 1 && cx.has(Change::ExecArgumentsError),
+    };
+    if has_misplaced_command {
         return Err(flags.usage_error(
             "exec [POD] [COMMAND] is not supported anymore. Use exec [POD] -- [COMMAND] instead",
         ));
@@ -28,6 +33,12 @@ pub(super) fn exec<'a>(cx: &'a Context<'a>) -> Result<()> {
         "pod, type/name or --filename must be specified",
     )?;
     Error::when(command.is_empty(), "you must specify at least one command for the container")?;
+    if names.len() > 1 {
+        console::note(format!(
+            "Warning: arguments before -- are ignored: {}",
+            names[1..].join(" ")
+        ));
+    }
 
     let pod = pods::pods_of(cx, &pods::owner(cx, &names[..names.len().min(1)])?)?.remove(0);
     let container = exec_container(cx, &pod)?;

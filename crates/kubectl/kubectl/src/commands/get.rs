@@ -7,7 +7,7 @@ use knarr_kubectl_core::report::secrets;
 use knarr_kubectl_core::resource::{ApiResource, NoName, Targets};
 use knarr_kubectl_core::tree::qualified;
 use knarr_kubectl_core::{Error, Result};
-use knarr_printers_core::{GetOutput, Printer, SortBy, TableOptions, TablePrinter, colour};
+use knarr_printers_core::{Change, GetOutput, Printer, SortBy, TableOptions, TablePrinter, colour};
 
 use crate::api::Request;
 use crate::context::Context;
@@ -84,6 +84,12 @@ fn check_arguments(cx: &Context<'_>, is_watch: bool) -> Result<()> {
             "--subresource cannot be used with --watch or --watch-only",
         ),
     ])?;
+
+    if format.starts_with("custom-columns") && !flags.list("label-columns").is_empty() {
+        let problem = format!("--label-columns option cannot be used with {format} printer");
+        Error::when(cx.has(Change::LabelColumnsError), &problem)?;
+        console::note("Warning: --label-columns is ignored with custom columns");
+    }
     Ok(())
 }
 

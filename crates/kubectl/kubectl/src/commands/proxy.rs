@@ -46,6 +46,13 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
              please be cautious",
         );
     }
+    let is_relaxed = !flags.has("reject-paths") || !flags.has("reject-methods");
+    if is_relaxed && !flags.is_on("disable-filter") {
+        console::note(
+            "Warning: Request filter has been relaxed, your proxy may be vulnerable to attacks, \
+             please be cautious",
+        );
+    }
 
     let proxy = Arc::new(Proxy { router: Router::new(flags, &api.server)?, api });
     let port =

@@ -84,7 +84,7 @@ pub(super) fn history<'a>(cx: &'a Context<'a>) -> Result<()> {
         let text = match revisions.as_slice() {
             [] => "\nNo rollout history found.".to_owned(),
             [revision, ..] if wanted > 0 => {
-                format!("with revision #{wanted}\n{}", revision_template(revision))
+                format!("with revision #{wanted}\n{}", revision_template(cx, revision))
             }
             listed => format!("\n{}", revision_table(listed)),
         };
@@ -92,12 +92,12 @@ pub(super) fn history<'a>(cx: &'a Context<'a>) -> Result<()> {
     })
 }
 
-fn revision_template(revision: &Revision<'_>) -> String {
+fn revision_template(cx: &Context<'_>, revision: &Revision<'_>) -> String {
     let mut template = revision.template.clone();
     if !revision.cause.is_empty() && revision.record["kind"] == "ReplicaSet" {
         map_at(&mut template, "/metadata/annotations").insert(CHANGE_CAUSE, revision.cause.into());
     }
-    pod_template(&template)
+    pod_template(&template, &|change| cx.has(change))
 }
 
 fn revision_table(revisions: &[Revision<'_>]) -> String {
@@ -130,7 +130,8 @@ pub(super) fn undo<'a>(cx: &'a Context<'a>) -> Result<()> {
         if writer.is_local() {
             let prefix =
                 if info.object["kind"] == "Deployment" { "" } else { "will roll back to " };
-            return output.print(info.object, &format!("{prefix}{}", pod_template(&undo.template)));
+            let template = pod_template(&undo.template, &|change| cx.has(change));
+            return output.print(info.object, &format!("{prefix}{template}"));
         }
 
         if let Some(patch) = &undo.patch {

@@ -19,7 +19,7 @@ use crate::{console, watch};
 
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let flags = cx.flags;
-    Error::when(flags.has_files(), "run takes no files; use create or apply")?;
+    Error::when(flags.has("kustomize"), "run takes no files; use create or apply")?;
     let writer = Writer::new(cx)?;
     let mut output = Output::new(flags)?;
 

@@ -2,7 +2,7 @@
 
 use knarr_json_core::Value;
 use knarr_kubectl_core::report::top;
-use knarr_kubectl_core::resource::{ApiResource, Target};
+use knarr_kubectl_core::resource::{ApiResource, Mapper, Target};
 use knarr_kubectl_core::{Error, Result};
 
 use crate::api::Request;
@@ -14,22 +14,26 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
     let is_node = cx.flags.command.name() == "node";
     check_arguments(cx, is_node)?;
 
-    let resource = cx.resolve(|mapper, _| {
-        mapper.by_kind("metrics.k8s.io/v1beta1", if is_node { "NodeMetrics" } else { "PodMetrics" })
-    });
-    let resource = resource.map_err(|it| {
-        if matches!(it, Error::NoMatch(_)) { "Metrics API not available".into() } else { it }
-    })?;
+    let selector = flags.text("field-selector");
+    let read_pods = || -> Result<Vec<Value>> { read(cx, cx.resource("pods")?, selector) };
+    let mut metrics = if is_node {
+        read_metrics(cx, "NodeMetrics", "")?
+    } else if top::is_metrics_selector(selector) {
+        read_metrics(cx, "PodMetrics", selector)?
+    } else {
+        let mut metrics = read_metrics(cx, "PodMetrics", "")?;
+        top::retain_pods(&mut metrics, &read_pods()?);
+        metrics
+    };
 
-    let mut metrics = read(cx, resource)?;
     if metrics.is_empty() {
-        let has_no_pods = !is_node && read(cx, cx.resource("pods")?)?.is_empty();
+        let has_no_pods = !is_node && read_pods()?.is_empty();
         if !has_no_pods {
             return Err("metrics not available yet".into());
         }
         cx.note_nothing_found(cx.scope()?);
     } else if is_node {
-        let nodes = read(cx, cx.resource("nodes")?)?;
+        let nodes = read(cx, cx.resource("nodes")?, "")?;
         console::print(&top::nodes(flags, &mut metrics, &nodes));
     } else {
         console::print(&top::pods(flags, &mut metrics));
@@ -60,7 +64,21 @@ fn check_arguments(cx: &Context<'_>, is_node: bool) -> Result<()> {
     Ok(())
 }
 
-fn read(cx: &Context<'_>, resource: &ApiResource) -> Result<Vec<Value>> {
+fn read_metrics(cx: &Context<'_>, kind: &str, field_selector: &str) -> Result<Vec<Value>> {
+    let read_with = |mapper: &Mapper| -> Result<Vec<Value>> {
+        read(cx, top::metrics_resource(mapper, kind)?, field_selector)
+    };
+
+    match read_with(cx.mapper()?) {
+        // The discovery cache may lack the API, or have a version that is no longer served.
+        Err(error) if matches!(error, Error::NoMatch(_)) || error.is_not_found() => {
+            read_with(cx.fresh_mapper()?)
+        }
+        result => result,
+    }
+}
+
+fn read(cx: &Context<'_>, resource: &ApiResource, field_selector: &str) -> Result<Vec<Value>> {
     let flags = cx.flags;
     let namespace = cx.scope()?;
     if let Some(name) = flags.args.first() {
@@ -72,5 +90,5 @@ fn read(cx: &Context<'_>, resource: &ApiResource) -> Result<Vec<Value>> {
     }
     let request =
         Request::get(resource.path(namespace)).param("labelSelector", flags.text("selector"));
-    cx.list(&request.param("fieldSelector", flags.text("field-selector")))
+    cx.list(&request.param("fieldSelector", field_selector))
 }
