@@ -149,7 +149,7 @@ fn remove(state_dir: &Path, (conf_dir, created): Record) -> Result<(), CniError>
     }
 
     // containerd exits if its configuration directory is removed.
-    if created > 0 && !is_watched(&conf_dir) {
+    if created > 0 && !may_be_watched(&conf_dir) {
         for dir in conf_dir.ancestors().take(created) {
             // Another program may have files there by now.
             let _ = fs::remove_dir(dir);
@@ -158,4 +158,12 @@ fn remove(state_dir: &Path, (conf_dir, created): Record) -> Result<(), CniError>
 
     let path = record_path(state_dir);
     fs::remove_file(&path).map_err(at(&path))
+}
+
+fn may_be_watched(dir: &Path) -> bool {
+    is_watched(dir).unwrap_or_else(|error| {
+        let dir = dir.display();
+        info!(%dir, %error, "failed to check a CNI directory for inotify watches; keeping it");
+        true
+    })
 }

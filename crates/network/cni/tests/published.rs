@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 
 use knarr_cni::{Cni, CniError, Config, PATIENCE, hand_over, unpublish};
 use knarr_json_core::{Value, json};
@@ -142,8 +143,30 @@ fn unreadable_or_replaced_file_is_never_changed() {
     assert_eq!(fs::read(node.path(FILE)).unwrap(), b"{");
 }
 
+/// Reruns a test of this file in new PID and mount namespaces, and returns false. Returns true
+/// there. Directories are removed only if every process can be inspected, which on the host even
+/// root may be denied.
+fn is_isolated(test: &str) -> bool {
+    const INSIDE: &str = "KNARR_TEST_ISOLATED";
+    if std::env::var_os(INSIDE).is_some() {
+        return true;
+    }
+
+    let mut command = Command::new("unshare");
+    command.args(["--pid", "--fork", "--kill-child", "--mount-proc"]).env(INSIDE, "1");
+    command.arg(std::env::current_exe().unwrap()).arg("--exact").arg(format!("published::{test}"));
+
+    let output = command.output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
+    false
+}
+
 #[test]
 fn reset_removes_only_the_directories_that_were_created() {
+    if !is_isolated("reset_removes_only_the_directories_that_were_created") {
+        return;
+    }
+
     let node = Node::new();
     let etc = node.0.path().join("etc");
     fs::create_dir(&etc).unwrap();
@@ -155,6 +178,10 @@ fn reset_removes_only_the_directories_that_were_created() {
 
 #[test]
 fn file_follows_a_change_of_the_directory() {
+    if !is_isolated("file_follows_a_change_of_the_directory") {
+        return;
+    }
+
     let node = Node::new();
     node.start();
     let conf_dir = node.0.path().join("other");
@@ -162,4 +189,26 @@ fn file_follows_a_change_of_the_directory() {
     assert!(conf_dir.join(FILE).exists() && !node.path(FILE).exists());
     node.reset();
     assert!(!conf_dir.exists());
+}
+
+#[test]
+fn directory_stays_if_a_process_or_all_of_proc_cannot_be_read() {
+    if !is_isolated("directory_stays_if_a_process_or_all_of_proc_cannot_be_read") {
+        return;
+    }
+
+    let mut process = Command::new("sleep").arg("infinity").spawn().unwrap();
+    for hidden in [format!("/proc/{}", process.id()), "/proc".to_owned()] {
+        let node = Node::new();
+        node.start();
+
+        let mount = Command::new("mount").args(["-t", "tmpfs", "empty"]).arg(&hidden).status();
+        assert!(mount.unwrap().success());
+        node.reset();
+
+        assert!(node.files().is_empty(), "{hidden}");
+    }
+
+    process.kill().unwrap();
+    process.wait().unwrap();
 }
