@@ -93,8 +93,10 @@ async fn watch_from_before_a_compaction_fails_even_if_it_is_indexed() {
     assert_eq!(drain(late.watch(KeyRange::single("a"), compacted)).await.len(), 1);
 }
 
-/// Writes three versions of the key `a`, whose replay takes seconds through a narrow proxy. Returns
-/// the revision before them, and theirs.
+/// Less than the replay of [`write_large_history`], and far more than all responses before it.
+const MID_REPLAY_BYTES: usize = 600_000;
+
+/// Writes three versions of the key `a`. Returns the revision before them, and theirs.
 async fn write_large_history(store: &Store) -> (Revision, Vec<Revision>) {
     let start = store.txn(put("a", "first")).await.unwrap().revision;
 
@@ -118,21 +120,16 @@ async fn interrupted_replay_skips_no_event() {
     let proxy = Road::to(etcd.endpoint()).await;
     let late = store(vec![proxy.endpoint.clone()]).await;
 
-    proxy.narrow();
+    proxy.stall_after(MID_REPLAY_BYTES);
     let mut watch = late.watch(KeyRange::single("a"), start);
     let interrupt = async {
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        proxy.cut();
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        proxy.open();
+        proxy.stalled().await;
+        proxy.interrupt().await;
     };
     let (outcome, ()) = tokio::join!(watch.try_next(), interrupt);
 
-    match outcome {
-        Err(_) => assert_eq!(watch.progress(), start),
-        // On a busy machine, the replay may begin after the interruption.
-        Ok(batch) => assert_eq!(revisions_of(&batch.expect("the changes").events), written),
-    }
+    assert!(outcome.is_err(), "the replay survived the interruption");
+    assert_eq!(watch.progress(), start);
 
     late.fresh().await.unwrap();
     let retried = drain(late.watch(KeyRange::single("a"), start)).await;
@@ -147,10 +144,10 @@ async fn compaction_during_a_replay_fails_the_watch() {
     let proxy = Road::to(etcd.endpoint()).await;
     let late = store(vec![proxy.endpoint.clone()]).await;
 
-    proxy.narrow();
+    proxy.stall_after(MID_REPLAY_BYTES);
     let mut watch = late.watch(KeyRange::single("a"), start);
     let compact = async {
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        proxy.stalled().await;
         early.compact(written[1]).await.unwrap();
         proxy.open();
     };

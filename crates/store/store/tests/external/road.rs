@@ -19,6 +19,10 @@ enum State {
     Narrow,
     /// Every answer takes longer than the first timeout.
     Slow,
+    /// A connection stalls once it has carried this many bytes in one direction.
+    StallsAfter(usize),
+    /// A connection has stalled, and resumes with the next state.
+    Stalled,
     Cut,
 }
 
@@ -62,8 +66,28 @@ impl Road {
         self.state.send_replace(State::Slow);
     }
 
+    pub fn stall_after(&self, bytes: usize) {
+        self.state.send_replace(State::StallsAfter(bytes));
+    }
+
+    /// Waits until the limit of [`Self::stall_after`] is reached.
+    pub async fn stalled(&self) {
+        let mut states = self.state.subscribe();
+        let stalled = states.wait_for(|state| *state == State::Stalled);
+        let is_stalled = tokio::time::timeout(Duration::from_secs(60), stalled).await.is_ok();
+        assert!(is_stalled, "no connection has stalled");
+    }
+
     pub fn cut(&self) {
         self.state.send_replace(State::Cut);
+    }
+
+    /// Closes all connections, and then accepts new ones.
+    pub async fn interrupt(&self) {
+        self.cut();
+        // Each connection has a receiver until it is closed.
+        self.state.closed().await;
+        self.open();
     }
 
     pub fn open(&self) {
@@ -88,11 +112,20 @@ impl State {
     /// The delay per response byte; `None` if responses are dropped.
     fn takes(self) -> Option<Duration> {
         match self {
-            Self::Open | Self::Slow | Self::Cut => Some(Duration::ZERO),
+            Self::Open | Self::Slow | Self::StallsAfter(_) | Self::Stalled | Self::Cut => {
+                Some(Duration::ZERO)
+            }
             Self::Narrow => Some(Duration::from_micros(10)),
             Self::LosesAnswers => None,
         }
     }
+}
+
+async fn stall(state: &watch::Sender<State>) {
+    let mut states = state.subscribe();
+    state.send_replace(State::Stalled);
+    // A cut connection must not resume.
+    states.wait_for(|state| !matches!(state, State::Stalled | State::Cut)).await.unwrap();
 }
 
 async fn copy(
@@ -104,8 +137,16 @@ async fn copy(
     let (send, mut pieces) = tokio::sync::mpsc::unbounded_channel();
     let read = async move {
         let mut buffer = vec![0; 64 << 10];
+        let mut carried = 0;
         while let Ok(read @ 1..) = from.read(&mut buffer).await {
             let now = *state.borrow();
+            if let State::StallsAfter(limit) = now {
+                carried += read;
+                if carried > limit {
+                    stall(state).await;
+                }
+            }
+
             let Some(time) = delay_per_byte(now) else { continue };
             tokio::time::sleep(time * u32::try_from(read).unwrap()).await;
             let latency = Duration::from_millis(if now == State::Slow { 350 } else { 0 });
