@@ -60,11 +60,9 @@ pub enum Feature {
     VolumeLimitScaling,
     /// The gate for gzip on watches that send initial events.
     WatchListCompression,
-    /// The gate for choosing an admission webhook's endpoint per request.
-    WebhookRoundTripLoadBalancing,
 
-    /// The table of CustomResourceDefinitions shows their group, scope and versions.
-    CrdTableColumns,
+    /// A device capacity's `validRange` needs a positive `step`, and amounts that fit 63 bits.
+    CapacityRangeBounds,
     /// The kubelet prefers `v1` of a DRA driver's health service to `v1alpha1`.
     DraResourceHealthV1,
     /// An eviction that a PodDisruptionBudget's invalid state forbids has a cause in its error.
@@ -115,12 +113,11 @@ impl Feature {
         ("UnauthenticatedHTTP2DOSMitigation", Self::UnauthenticatedHttp2DosMitigation),
         ("VolumeLimitScaling", Self::VolumeLimitScaling),
         ("WatchListCompression", Self::WatchListCompression),
-        ("WebhookRoundTripLoadBalancing", Self::WebhookRoundTripLoadBalancing),
     ];
 
     /// The features without a gate, each with the first version that has it.
     pub(crate) const UNGATED: &[(Self, KubernetesVersion)] = &[
-        (Self::CrdTableColumns, V1_37),
+        (Self::CapacityRangeBounds, V1_37),
         (Self::DraResourceHealthV1, V1_37),
         (Self::EvictionForbiddenCauses, V1_37),
         (Self::ImageVolumeReferenceRequired, V1_37),

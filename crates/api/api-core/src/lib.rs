@@ -21,6 +21,7 @@ pub mod names;
 pub mod node_key;
 mod optional_resource;
 pub mod pem;
+pub mod pod_level_defaults;
 pub mod quantity;
 mod resource;
 pub mod resources;

@@ -2,6 +2,8 @@
 
 use alloc::string::{String, ToString};
 
+use knarr_api_core::{Feature, Features};
+
 /// The kernel namespace of a sysctl. A Pod can only set namespaced sysctls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Namespace {
@@ -38,7 +40,7 @@ pub fn normalized(name: &str) -> String {
 }
 
 /// The safe sysctls, which affect no other Pod, in the order in which upstream allowed them.
-pub const SAFE: [&str; 12] = [
+pub const SAFE: [&str; 14] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
     "net.ipv4.tcp_syncookies",
@@ -51,7 +53,16 @@ pub const SAFE: [&str; 12] = [
     "net.ipv4.tcp_keepalive_probes",
     "net.ipv4.tcp_rmem",
     "net.ipv4.tcp_wmem",
+    "net.ipv4.tcp_slow_start_after_idle",
+    "net.ipv4.tcp_notsent_lowat",
 ];
+
+/// Whether a sysctl, in dotted form, is safe in a cluster with these features.
+#[must_use]
+pub fn is_safe(name: &str, features: Features) -> bool {
+    let count = if features.has(Feature::SafeTcpSendSysctls) { 14 } else { 12 };
+    SAFE[..count].contains(&name)
+}
 
 /// The maximum length of a sysctl name.
 const MAX_NAME: usize = 253;

@@ -8,7 +8,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::{GroupResource, Reason, Status, node_key};
+use knarr_api_core::{Feature, GroupResource, Reason, Status, node_key};
 use knarr_apiserver_context_core::authz::{self, node_of};
 use knarr_apiserver_context_core::lookup::find;
 use knarr_apiserver_context_core::object::{remove, strings, text};
@@ -167,10 +167,7 @@ impl Check<'_> {
             ("", "persistentvolumeclaims", _) => Err("may only update PVC status".into()),
             ("", "serviceaccounts", "token") => self.check_token(),
             ("coordination.k8s.io", "leases", _) => self.lease(),
-            ("storage.k8s.io", "csinodes", _) => {
-                let message = "can only access CSINode with the same name as the requesting node";
-                self.own_name(message)
-            }
+            ("storage.k8s.io", "csinodes", _) => self.csi_node(),
             ("resource.k8s.io", "resourceslices", _) => self.resource_slice(),
             ("certificates.k8s.io", "certificatesigningrequests", _) => self.certificate_request(),
             ("certificates.k8s.io", "podcertificaterequests", _) => self.pod_certificate_request(),
@@ -221,7 +218,40 @@ impl Check<'_> {
              differs from running pod ({pod_account:?})"
         );
         let account_ref = ("serviceaccounts", namespace, account);
-        self.named_object("service account", account_ref, field("serviceAccountUID")).map(drop)
+        self.named_object("service account", account_ref, field("serviceAccountUID"))?;
+
+        if self.attributes.features.has(Feature::PodCertificateSignerRestriction) {
+            self.check_signer(&pod, field("signerName"))?;
+        }
+        Ok(())
+    }
+
+    /// The Pod must project a certificate of the signer, unless the node is authorized to use that
+    /// signer for the Pod's service account.
+    fn check_signer(&self, pod: &Value, signer: &str) -> Verdict {
+        let names_signer = |source: &Value| source["podCertificate"]["signerName"] == signer;
+        if references::projections(pod).any(names_signer) {
+            return Ok(());
+        }
+
+        let Attributes { kind, namespace, user, .. } = self.attributes;
+        let request = rbac::Attributes {
+            verb: "request-serviceaccounts-podcertificate-signer".into(),
+            group: kind.group.clone(),
+            version: kind.version.clone(),
+            // A slash would start a subresource.
+            resource: signer.replace('/', ":"),
+            namespace: (*namespace).into(),
+            name: text(pod, "/spec/serviceAccountName").into(),
+            ..rbac::Attributes::default()
+        };
+
+        let key = format!("{namespace}/{}", text(pod, "/metadata/name"));
+        require!(
+            authz::allowed(self.ctx, user, &request),
+            "pod {key:?} does not mount a podCertificate projected volume for signer {signer:?}"
+        );
+        Ok(())
     }
 
     /// Looks up an object that a PodCertificateRequest refers to. As upstream, a mismatch is a 500:
@@ -498,6 +528,14 @@ impl Check<'_> {
             "can only access leases in the {LEASES:?} system namespace"
         );
         self.own_name("can only access node lease with the same name as the requesting node")
+    }
+
+    fn csi_node(&self) -> Verdict {
+        self.own_name("can only access CSINode with the same name as the requesting node")?;
+        match self.attributes.subresource {
+            "status" => Err("CSIVolumeHealth feature gate is disabled".into()),
+            _ => Ok(()),
+        }
     }
 
     fn own_name(&self, why: &str) -> Verdict {

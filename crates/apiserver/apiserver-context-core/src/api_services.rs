@@ -10,11 +10,12 @@ use alloc::vec::Vec;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use knarr_api_core::{GroupResource, ObjectKey, Status};
+use knarr_api_core::{Feature, GroupResource, ObjectKey, Status};
 use knarr_json_core::{Value, json};
 use knarr_schema_core::filter_paths;
 use serde::Deserialize;
 
+use crate::config::Config;
 use crate::context::Context;
 use crate::object::text;
 use crate::proxy::{ProxyMode, ProxyTarget, Transport, service_host};
@@ -22,7 +23,7 @@ use crate::usage;
 use crate::views::Views;
 use crate::webhook::ServiceReference;
 
-/// The APIServices that name a Service, and that of `metrics.k8s.io`, by name.
+/// The APIServices that name a Service, and the built-in ones of `metrics.k8s.io`, by name.
 #[derive(Clone)]
 pub struct ApiServices(BTreeMap<String, ApiService>);
 
@@ -58,8 +59,9 @@ pub struct ApiService {
 
 impl Default for ApiServices {
     fn default() -> Self {
-        let metrics = ApiService::metrics();
-        Self([(metrics.name(), metrics)].into())
+        let mut services = Self(BTreeMap::new());
+        services.reset_built_in();
+        services
     }
 }
 
@@ -82,11 +84,23 @@ impl ApiServices {
             })
         });
 
-        // The built-in metrics API returns when no APIService replaces it.
-        let metrics = Some(ApiService::metrics()).filter(|builtin| builtin.name() == name);
-        match service.or(metrics) {
+        match service {
             Some(service) => drop(self.0.insert(name, service)),
             None => drop(self.0.remove(&name)),
+        }
+        self.reset_built_in();
+    }
+
+    /// Adds the versions of the built-in metrics API that no APIService replaces. One for any
+    /// version replaces `v1`: clients prefer that, and would bypass the installed metrics server.
+    fn reset_built_in(&mut self) {
+        self.0.retain(|_, service| !service.is_built_in());
+        let has_metrics_server = self.0.values().any(|service| service.group == usage::GROUP);
+
+        let versions: &[&str] = if has_metrics_server { &["v1beta1"] } else { &["v1", "v1beta1"] };
+        for version in versions {
+            let metrics = ApiService::metrics(version);
+            self.0.entry(metrics.name()).or_insert(metrics);
         }
     }
 
@@ -120,15 +134,21 @@ impl ApiService {
         self.service.is_none()
     }
 
-    fn metrics() -> Self {
+    /// Whether it is served with this configuration, which can disable the built-in ones.
+    pub fn is_enabled(&self, config: &Config) -> bool {
+        let has_version = self.version != "v1" || config.features.has(Feature::ResourceMetricsV1);
+        !self.is_built_in() || config.serves_metrics() && has_version
+    }
+
+    fn metrics(version: &str) -> Self {
         Self {
             group: usage::GROUP.to_owned(),
-            version: "v1beta1".to_owned(),
+            version: version.to_owned(),
             service: None,
             ca_bundle: String::new(),
             insecure: false,
             group_priority_minimum: 100,
-            version_priority: 100,
+            version_priority: if version == "v1" { 101 } else { 100 },
             is_available: true,
             resources: usage::resources(),
             openapi: Bytes::new(),

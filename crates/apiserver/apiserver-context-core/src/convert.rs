@@ -1,22 +1,25 @@
 //! Version conversion: kinds that are served in more than one group or version.
 //!
-//! The storage version of Event is core/v1, that of HorizontalPodAutoscaler autoscaling/v2. Every
-//! other built-in kind is stored as it is served; custom kinds have `custom`.
+//! The storage version of Event is core/v1, and that of HorizontalPodAutoscaler autoscaling/v2.
+//! The kinds in `promoted` are stored as beta. Every other built-in kind is stored as it is served;
+//! custom kinds have `custom`.
 
 use alloc::borrow::{Cow, ToOwned};
 use alloc::string::String;
 
 use bytes::Bytes;
-use knarr_api_core::Kind;
+use knarr_api_core::{Kind, Status};
 use knarr_json_core::Value;
 use knarr_mvcc_core::KeyValue;
 use knarr_schema_core::Schema;
 
+use self::promoted::Promoted;
 use crate::custom;
 use crate::object::tree;
 
 mod autoscaler;
 mod outdated;
+mod promoted;
 pub(crate) mod storage_version;
 
 /// A served version that is not the storage version.
@@ -24,6 +27,7 @@ pub(crate) mod storage_version;
 enum Conversion {
     Event,
     Autoscaler,
+    Promoted(&'static Promoted),
 }
 
 /// The field names of events.k8s.io/v1, each with its name in core/v1.
@@ -42,7 +46,15 @@ impl Conversion {
         match (kind.group.as_str(), kind.version.as_str(), kind.plural.as_str()) {
             ("events.k8s.io", "v1", "events") => Some(Self::Event),
             ("autoscaling", "v1", "horizontalpodautoscalers") => Some(Self::Autoscaler),
-            _ => None,
+            _ => Promoted::of(kind).map(Self::Promoted),
+        }
+    }
+
+    fn stored_version(self) -> &'static str {
+        match self {
+            Self::Event => "v1",
+            Self::Autoscaler => "autoscaling/v2",
+            Self::Promoted(promoted) => promoted.stored_version,
         }
     }
 }
@@ -50,20 +62,19 @@ impl Conversion {
 /// `apiVersion` of the form in which objects of this kind are stored.
 pub fn stored_version(kind: &Kind) -> String {
     match Conversion::of(kind) {
-        Some(Conversion::Event) => "v1".to_owned(),
-        Some(Conversion::Autoscaler) => "autoscaling/v2".to_owned(),
+        Some(conversion) => conversion.stored_version().to_owned(),
         None => kind.api_version(),
     }
 }
 
 /// Whether `api_version` is the [`stored_version`]. It does not allocate, as lists ask per object.
 pub fn is_stored_version(kind: &Kind, api_version: &str) -> bool {
-    let stored = match Conversion::of(kind) {
-        Some(Conversion::Event) => ("", "v1"),
-        Some(Conversion::Autoscaler) => ("autoscaling", "v2"),
-        None => (kind.group.as_str(), kind.version.as_str()),
-    };
-    api_version.split_once('/').unwrap_or(("", api_version)) == stored
+    if let Some(conversion) = Conversion::of(kind) {
+        return api_version == conversion.stored_version();
+    }
+
+    let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+    kind.group == group && kind.version == version
 }
 
 /// Turns an object as it is served into the form that is stored.
@@ -71,8 +82,22 @@ pub fn to_stored(kind: &Kind, tree: &mut Value) {
     match Conversion::of(kind) {
         Some(Conversion::Event) => rename(tree, EVENT_FIELDS.iter().copied()),
         Some(Conversion::Autoscaler) => autoscaler::to_stored(tree),
+        Some(Conversion::Promoted(promoted)) => promoted.add_removed_fields(tree, &Value::Null),
         None => {}
     }
+}
+
+/// Copies the fields that a kind's version lacks from the `live` stored object to its `updated`
+/// stored form, so that a write in that version does not lose them.
+pub fn keep_removed_fields(kind: &Kind, live: &[u8], updated: &mut Bytes) -> Result<(), Status> {
+    let Some(promoted) = Promoted::of(kind).filter(|it| !it.removed_fields.is_empty()) else {
+        return Ok(());
+    };
+
+    let mut object = tree(updated)?;
+    promoted.add_removed_fields(&mut object, &tree(live)?);
+    *updated = knarr_schema_core::encode(&kind.kind, promoted.stored_version, &object).into();
+    Ok(())
 }
 
 /// An object in the version in which it is validated: the one that has all fields.
@@ -101,6 +126,7 @@ fn to_served(conversion: Conversion, tree: &mut Value) {
             rename(tree, EVENT_FIELDS.iter().map(|(served, stored)| (*stored, *served)))
         }
         Conversion::Autoscaler => autoscaler::to_served(tree),
+        Conversion::Promoted(promoted) => promoted.drop_removed_fields(tree),
     }
 }
 

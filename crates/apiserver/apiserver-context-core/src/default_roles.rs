@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::{Feature, Features};
+use knarr_api_core::{Feature, Features, VersionedRow};
 use knarr_json_core::{Value, json};
 use spin::Once;
 
@@ -16,9 +16,11 @@ use crate::rbac::Rule;
 pub const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 const RBAC: &str = include_str!("../data/rbac.txt");
 /// The RBAC objects that feature gates add.
-const GATED_RBAC: [(Feature, &str); 2] = [
+const GATED_RBAC: [(Feature, &str); 4] = [
     (Feature::ClusterTrustBundle, include_str!("../data/rbac_cluster_trust_bundle.txt")),
+    (Feature::DraDeviceTaintRules, include_str!("../data/rbac_device_taint_rules.txt")),
     (Feature::PodCertificateRequest, include_str!("../data/rbac_pod_certificate_request.txt")),
+    (Feature::StorageVersionMigrator, include_str!("../data/rbac_storage_version_migrator.txt")),
 ];
 const API: &str = "rbac.authorization.k8s.io";
 
@@ -48,9 +50,9 @@ pub fn objects(features: Features) -> Vec<Value> {
     let mut objects = Vec::<Value>::new();
     let mut current = 0;
 
-    let gated = GATED_RBAC.iter().filter(|(gate, _)| features.has(*gate));
-    let lines = RBAC.lines().chain(gated.flat_map(|(_, table)| table.lines()));
-    for line in lines.filter(|line| !line.starts_with('#')) {
+    let gated = GATED_RBAC.into_iter().filter(|(gate, _)| features.has(*gate));
+    let tables = [RBAC].into_iter().chain(gated.map(|(_, table)| table));
+    for line in tables.flat_map(|table| VersionedRow::of_version(table, features.version())) {
         // An indented line is a rule of the current role.
         if let Some(line) = line.strip_prefix("  ") {
             objects[current]["rules"].as_array_mut().expect("roles have rules").push(rule(line));

@@ -166,7 +166,7 @@ async fn dispatch(
     if let Some(response) = aggregation::proxy(&exchange.context(), request, user) {
         return Ok(response);
     }
-    if info.group == usage::GROUP && exchange.context().config.serves_metrics() {
+    if info.group == usage::GROUP && resource_metrics::is_served(&exchange.context(), &info) {
         return resource_metrics::serve(exchange, request, &info).await;
     }
     if info.path == TUNNEL_PATH {

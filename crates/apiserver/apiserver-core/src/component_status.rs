@@ -34,7 +34,7 @@ pub(crate) fn serve(
         return Err(Status::not_found(kind.group_resource(), name));
     }
 
-    let answer = match Rendering::requested(request, info)? {
+    let answer = match Rendering::requested(ctx, request, info)? {
         Rendering::Table(options) => table(kind, items, options, json!({}), ctx.now),
         _ if info.verb == "get" => items.remove(0),
         _ => json!({"kind": kind.list_kind, "apiVersion": "v1", "metadata": {}, "items": items}),

@@ -123,7 +123,7 @@ fn group_versions(ctx: &Context) -> Vec<(&str, Vec<&str>)> {
     groups.sort_by_cached_key(|(group, _)| Some(*group).filter(|group| !is_built_in(*group)));
 
     let services = views.api_services.by_priority().into_iter();
-    for service in services.filter(|it| !it.is_built_in() || ctx.config.serves_metrics()) {
+    for service in services.filter(|it| it.is_enabled(&ctx.config)) {
         let group = &*service.group;
         let version = &*service.version;
         match groups.iter_mut().find(|(name, _)| *name == group) {

@@ -6,7 +6,7 @@
 use alloc::format;
 
 use jiff::Timestamp;
-use knarr_api_core::{GroupResource, Kind, LabelSelector, Reason, Status};
+use knarr_api_core::{Feature, Features, GroupResource, LabelSelector, Reason, Status};
 use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::{key_of, set, text, tree};
 use knarr_apiserver_context_core::{Context, stored};
@@ -52,7 +52,7 @@ pub(crate) fn charge_budget(ctx: &Context, pod: &Value) -> Result<Option<Charge>
         return Ok(None);
     }
     let name = key_of(kind, &kv.key).name;
-    check_disruption_allowed(kind, &name, &budget)?;
+    check_disruption_allowed(&name, &budget, ctx.config.features)?;
 
     record_disruption(&mut budget, text(pod, "/metadata/name"), ctx.now);
     let value = stored::encode(kind, &mut budget);
@@ -72,7 +72,7 @@ fn lets_unhealthy_go(budget: &Value) -> bool {
         || healthy >= desired && desired > 0
 }
 
-fn check_disruption_allowed(kind: &Kind, name: &str, budget: &Value) -> Result<(), Status> {
+fn check_disruption_allowed(name: &str, budget: &Value, features: Features) -> Result<(), Status> {
     let generation = budget["metadata"]["generation"].as_i64().unwrap_or(0);
     if number(budget, "observedGeneration") < generation {
         let message =
@@ -83,9 +83,7 @@ fn check_disruption_allowed(kind: &Kind, name: &str, budget: &Value) -> Result<(
     let disrupted_count =
         budget["status"]["disruptedPods"].as_object().map_or(0, knarr_json_core::Map::len);
     if disrupted_count > MAX_DISRUPTED {
-        let message =
-            "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
-        return Err(Status::forbidden(kind.group_resource(), name, message));
+        return Err(too_many_unconfirmed(name, features));
     }
 
     if number(budget, "disruptionsAllowed") > 0 {
@@ -109,6 +107,21 @@ fn check_disruption_allowed(kind: &Kind, name: &str, budget: &Value) -> Result<(
         None => format!("The disruption budget {name} does not allow evicting pods currently"),
     };
     Err(too_many(&message, None))
+}
+
+fn too_many_unconfirmed(name: &str, features: Features) -> Status {
+    let why = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
+    let mut status = Status::forbidden(BUDGETS, name, why);
+
+    if features.has(Feature::EvictionForbiddenCauses) {
+        let message = format!(
+            "The disruption budget {name} does not allow evicting pods currently: too many pending \
+             evictions not confirmed by PDB controller"
+        );
+        status.details.get_or_insert_default()["causes"] =
+            json!([{"reason": "DisruptionBudget", "message": message}]);
+    }
+    status
 }
 
 fn too_many(why: &str, retry_after: Option<i64>) -> Status {
@@ -141,4 +154,25 @@ pub(crate) fn mark(pod: &mut Value, now: Timestamp) {
         "lastProbeTime": null, "lastTransitionTime": seconds(now),
         "reason": "EvictionByEvictionAPI", "message": "Eviction API: evicting"}));
     set(pod, &["status", "conditions"], conditions.into());
+}
+
+#[cfg(test)]
+mod tests {
+    use knarr_api_core::KubernetesVersion::{V1_36, V1_37};
+
+    use super::*;
+
+    #[test]
+    fn too_many_unconfirmed_evictions_are_forbidden_with_a_cause_from_1_37() {
+        let mut budget = json!({"status": {"disruptionsAllowed": 1}});
+        for index in 0..=MAX_DISRUPTED {
+            budget["status"]["disruptedPods"][format!("p{index}")] = "2026-01-01T00:00:00Z".into();
+        }
+
+        for (version, expected) in [(V1_36, ""), (V1_37, "DisruptionBudget")] {
+            let status = check_disruption_allowed("b", &budget, Features::of(version)).unwrap_err();
+            assert_eq!(status.code, 403);
+            assert_eq!(text(&status.to_json(), "/details/causes/0/reason"), expected);
+        }
+    }
 }

@@ -42,6 +42,7 @@ const PRIORITIES: &[(&str, (u16, u16))] = &[
     ("v1.discovery.k8s.io", (16_200, 15)),
     ("v1.resource.k8s.io", (16_200, 21)),
     ("v1.flowcontrol.apiserver.k8s.io", (16_100, 21)),
+    ("v1.storagemigration.k8s.io", (15_800, 15)),
 ];
 
 /// The requests that create missing local APIServices and delete those of removed CRDs, as method,

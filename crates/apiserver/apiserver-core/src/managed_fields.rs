@@ -8,7 +8,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, Kind, Reason, Status};
-use knarr_apiserver_context_core::convert::convert;
+use knarr_apiserver_context_core::convert::{convert, is_stored_version};
 use knarr_apiserver_context_core::object::{remove, set};
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
 use knarr_apiserver_context_core::{Context, Exchange, custom, metadata};
@@ -67,8 +67,11 @@ static RESET_FIELDS: &[(&str, &str, &str, ResetFields)] = &[
     (FLOW_CONTROL, "flowschemas", "status", STATUS_ALONE),
     (FLOW_CONTROL, "prioritylevelconfigurations", "status", STATUS_ALONE),
     ("networking.k8s.io", "servicecidrs", "status", STATUS_ALONE),
+    ("resource.k8s.io", "devicetaintrules", "status", STATUS_ALONE),
     ("resource.k8s.io", "resourceclaims", "status", STATUS_ALONE),
+    ("storage.k8s.io", "csinodes", "status", STATUS_ALONE),
     ("storage.k8s.io", "volumeattachments", "status", STATUS_ALONE),
+    ("storagemigration.k8s.io", "storageversionmigrations", "status", STATUS_ALONE),
 ];
 /// The field manager of preinstalled objects, as a prefix of conflict messages.
 const PREINSTALLED: &str = "\"kube-apiserver\" using ";
@@ -334,6 +337,13 @@ impl Versions for Served<'_> {
             let (group, version) = shown.split_once('/')?;
             return schema.kind_type(group, version, &kind).filter(|_| shown == api_version);
         }
+
+        // Managers of a beta storage version keep their fields after it is no longer served.
+        if is_stored_version(self.kind, api_version) {
+            let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+            return schema.kind_type(group, version, &self.kind.kind);
+        }
+
         let kind = self.kind_in(api_version)?;
         schema.kind_type(&kind.group, &kind.version, &kind.kind)
     }

@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::{Cause, Kind, Status};
+use knarr_api_core::{Cause, Feature, Kind, Status};
 use knarr_apiserver_context_core::convert::served;
 use knarr_apiserver_context_core::object::{pieces, served_tree, set_revision, tree};
 use knarr_apiserver_context_core::request::{Query, Request, RequestInfo};
@@ -46,11 +46,15 @@ impl Rendering {
     }
 
     /// The rendering that a request asks for with `Accept` and `includeObject`.
-    pub(crate) fn requested(request: &Request, info: &RequestInfo) -> Result<Self, Status> {
+    pub(crate) fn requested(
+        ctx: &Context,
+        request: &Request,
+        info: &RequestInfo,
+    ) -> Result<Self, Status> {
         match Self::of(&request.accept) {
             Self::Table(options) => {
                 let row = RowObject::parse(info.query.get("includeObject"))?;
-                Ok(Self::Table(TableOptions { row, ..options }))
+                Ok(Self::Table(TableOptions { row, features: ctx.config.features, ..options }))
             }
             other => Ok(other),
         }
@@ -91,7 +95,7 @@ pub(crate) async fn serve(
     info: &RequestInfo,
     kind: &Arc<Kind>,
 ) -> Result<Response, Status> {
-    let rendering = Rendering::requested(request, info)?;
+    let rendering = Rendering::requested(ctx, request, info)?;
     match info.verb {
         "get" => get(ctx, info, kind, rendering),
         "watch" => watch(ctx, info, kind, rendering),
@@ -465,7 +469,7 @@ pub(crate) async fn list(
         metadata["continue"] = token.encode().into();
     }
 
-    let rendering = Rendering::requested(request, info)?;
+    let rendering = Rendering::requested(ctx, request, info)?;
     Ok(ListPage {
         response: list_response(kind, rendering, &objects, metadata, ctx.now),
         has_more: has_next_page,
@@ -572,17 +576,21 @@ fn watch(
         WatchStart::After(requested_revision)
     };
 
+    let bookmarks = query.flag("allowWatchBookmarks");
+    let is_watch_list = send_initial && bookmarks;
+
     let mut spec = WatchSpec {
         range: filter.range(kind, &info.object.namespace),
         start,
         hidden_until: None,
-        bookmarks: query.flag("allowWatchBookmarks"),
+        bookmarks,
         mark_initial: send_initial,
         is_unchanged: false,
         timeout: timeout.map(|seconds| seconds.clamp(0, MAX_WATCH_SECONDS).unsigned_abs()),
         audit: ctx.audit.clone(),
         is_projected: crate::projection::is_requested(info),
         allows_coalescing: query.flag(crate::coalescing::PARAMETER) && filter.is_empty(),
+        allows_compression: is_watch_list && ctx.config.features.has(Feature::WatchListCompression),
         kind: kind.clone(),
         filter,
         rendering,

@@ -21,7 +21,11 @@ use crate::read::Rendering;
 use crate::response::Response;
 use crate::streams::server_of;
 
-const API_VERSION: &str = "metrics.k8s.io/v1beta1";
+/// Whether the request's group version is one that [`serve`] answers.
+pub(crate) fn is_served(ctx: &Context, info: &RequestInfo) -> bool {
+    let service = ctx.views.api_services.get(&info.group, &info.version);
+    service.is_some_and(|service| service.is_built_in() && service.is_enabled(&ctx.config))
+}
 
 /// Serves the group's discovery document and its objects.
 pub(crate) async fn serve(
@@ -30,8 +34,8 @@ pub(crate) async fn serve(
     info: &RequestInfo,
 ) -> Result<Response, Status> {
     let kind = match info.resource.as_str() {
-        "" if info.path.trim_matches('/') == "apis/metrics.k8s.io/v1beta1" => {
-            return Ok(Response::json(200, &resource_list()));
+        "" if info.path.trim_matches('/') == format!("apis/{}", api_version(info)) => {
+            return Ok(Response::json(200, &resource_list(info)));
         }
         "nodes" => "NodeMetrics",
         "pods" => "PodMetrics",
@@ -51,20 +55,24 @@ pub(crate) async fn serve(
         let resource = GroupResource { group: GROUP, resource: &info.resource };
         return Err(Status::not_found(resource, &format!("{}", info.object)));
     }
-    if let Rendering::Table(options) = Rendering::requested(request, info)? {
+    if let Rendering::Table(options) = Rendering::requested(&ctx, request, info)? {
         return Ok(Response::json(200, &table(items, &metrics, options)));
     }
     if info.verb == "get" {
         return Ok(Response::json(200, &items[0]));
     }
 
-    let list = json!({"kind": format!("{kind}List"), "apiVersion": API_VERSION, "metadata": {},
-        "items": items});
+    let list = json!({"kind": format!("{kind}List"), "apiVersion": api_version(info),
+        "metadata": {}, "items": items});
     Ok(Response::json(200, &list))
 }
 
-fn resource_list() -> Value {
-    json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": API_VERSION,
+fn api_version(info: &RequestInfo) -> String {
+    format!("{GROUP}/{}", info.version)
+}
+
+fn resource_list(info: &RequestInfo) -> Value {
+    json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": api_version(info),
         "resources": resources()})
 }
 
@@ -115,7 +123,7 @@ fn objects(
             continue;
         }
 
-        object["apiVersion"] = API_VERSION.into();
+        object["apiVersion"] = api_version(info).into();
         object["metadata"] = json!({"name": key.name, "labels": labels,
             "creationTimestamp": seconds(ctx.now)});
         if !key.namespace.is_empty() {

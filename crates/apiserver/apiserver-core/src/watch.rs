@@ -84,6 +84,8 @@ pub struct WatchSpec {
     /// Whether the shell may [`coalesce`](crate::coalesce) events. Never with a selector: a client
     /// that resumes after a skipped version would not learn that the object has stopped matching.
     pub allows_coalescing: bool,
+    /// Whether the shell compresses the response if the client accepts gzip.
+    pub allows_compression: bool,
     pub(crate) kind: Arc<Kind>,
     pub(crate) filter: Filter,
     pub(crate) rendering: Rendering,

@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use knarr_admission_core as admission;
 use knarr_admission_core::resource_quota;
 use knarr_api_core::{Kind, ObjectKey, Reason, Status};
-use knarr_apiserver_context_core::convert::served_builtin;
+use knarr_apiserver_context_core::convert::{keep_removed_fields, served_builtin};
 use knarr_apiserver_context_core::exchange::Content;
 use knarr_apiserver_context_core::object::{set, set_revision, text, tree_at};
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
@@ -149,7 +149,7 @@ impl Write {
 
         let mut write = Self::bare(kind, subresource, user.clone(), operation, info.object.clone());
         write.manager = managed_fields::manager(request, info);
-        write.rendering = Rendering::requested(request, info)?;
+        write.rendering = Rendering::requested(ctx, request, info)?;
         let is_apply = matches!(write.operation, Operation::Apply(..));
         write.validation = options::check(info, is_apply)?;
         write.dry_run = dry_run(info)?;
@@ -258,6 +258,9 @@ impl Write {
             let mut plan = self.decide(exchange, served.as_ref()).await?;
             exchange.context().verdicts.settled()?;
 
+            if let (Some(live), Some(updated)) = (&live, &mut plan.stored) {
+                keep_removed_fields(&self.kind, &live.value, updated)?;
+            }
             let shown = custom::store(exchange, &self.kind, plan.stored.as_mut()).await?;
             plan.shown = shown.unwrap_or_else(|| served_builtin(&self.kind, &plan.shown));
 

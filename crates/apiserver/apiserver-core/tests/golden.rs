@@ -10,9 +10,10 @@
 //! later ones. `WAIT seconds` advances the clock. `WEBHOOK url` sets a webhook's response, `AUDIT`
 //! the audit policy, `AUTHORIZERS` the authorizers, `PLUGINS +NAME -NAME` the admission plugins,
 //! `GATE NAME BOOL` a feature gate, and `EXTERNAL-IPS CIDR…` the allowed external IPs. `FEATURES`
-//! restarts with all optional features. `ENCRYPTED /key` makes a value unreadable. `BASE /path`
-//! names a collection and an object, which `TRY path = json; path -` lines vary and create in a dry
-//! run; after `LIVE /path` they update an object instead. Both take `as:`.
+//! starts a new cluster with all optional features, and `VERSION 1.37` restarts the cluster with
+//! that Kubernetes version. `ENCRYPTED /key` makes a value unreadable. `BASE /path` names a
+//! collection and an object, which `TRY path = json; path -` lines vary and create in a dry run;
+//! after `LIVE /path` they update an object instead. Both take `as:`.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -105,6 +106,10 @@ impl Player {
             "FEATURES" => {
                 let version = knarr_api_core::KubernetesVersion::DEFAULT;
                 self.cluster = Cluster::with_features(knarr_api_core::Features::ALL.at(version));
+                String::new()
+            }
+            "VERSION" => {
+                self.cluster.set_version(argument.parse().unwrap());
                 String::new()
             }
             "GATE" => {
@@ -292,11 +297,13 @@ golden! {
     definitions => crd_lifecycle
     depth => object_nesting_is_limited
     deletes
+    device_taint_rules
     ephemeral_containers
     escalation
     feature_gates => switchable_gates_of_workloads
     impersonation
     jobs
+    kubernetes_versions => behaviour_follows_the_kubernetes_version
     limit_ranges
     lists
     match_conditions
@@ -320,6 +327,7 @@ golden! {
     policies => validating_admission_policies
     printer_columns
     priority
+    promoted_kinds => beta_and_v1_are_the_same_objects
     query_parameters
     ratcheting
     resize
@@ -328,6 +336,7 @@ golden! {
     runtime_class
     services
     sets => stateful_sets_and_daemon_sets
+    storage_version_migrations
     strategies
     streams
     subresources

@@ -116,8 +116,11 @@ fn fixtures_cover_every_stored_kind() {
     let missing = catalog.kinds().filter(|kind| {
         kind.serves("watch") && !fixtures.iter().any(|it| it.key.starts_with(&kind.prefix()))
     });
-    // Upstream 1.34 has it only as v1alpha1, with other fields.
-    assert_eq!(Vec::from_iter(missing.map(|kind| &kind.kind)), ["PodCertificateRequest"]);
+    let mut missing = Vec::from_iter(missing.map(|kind| &kind.kind));
+    missing.dedup();
+
+    // Upstream 1.34 has these only as alpha, with other fields.
+    assert_eq!(missing, ["PodCertificateRequest", "DeviceTaintRule", "StorageVersionMigration"]);
 }
 
 #[test]

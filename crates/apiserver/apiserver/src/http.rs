@@ -244,10 +244,14 @@ fn observe_certificate_expiry(expires: i64) {
     observe(apiserver::apiserver_client_certificate_expiration_seconds, &[], seconds_left as f64);
 }
 
-/// Whether a response is a metrics page, or large while `APIResponseCompression` is enabled.
-/// Watches and proxied responses are never compressed.
+/// Whether a response is a metrics page, a watch that allows it, or large while
+/// `APIResponseCompression` is enabled. Proxied responses are never compressed.
 fn is_compressible(response: &Response, path: &str, is_gate_enabled: bool) -> bool {
-    let Body::Chunks(chunks) = &response.body else { return false };
+    let chunks = match &response.body {
+        Body::Chunks(chunks) => chunks,
+        Body::Watch(spec) => return spec.allows_compression,
+        _ => return false,
+    };
     response.code == 200 && gzip::is_metrics_path(path)
         || is_gate_enabled && chunks.iter().map(Bytes::len).sum::<usize>() > GZIP_THRESHOLD
 }
@@ -438,7 +442,8 @@ async fn send(
             if is_websocket && let Some(upgrading) = arrived.upgrade {
                 return stream.websocket(&arrived.headers, upgrading);
             }
-            until_replaced(server, node_credential, stream.body())
+            let body = if compress { stream.gzip_body() } else { stream.body() };
+            until_replaced(server, node_credential, body)
         }
         Body::WatchStream => {
             content_type = frames::MEDIA_TYPE;

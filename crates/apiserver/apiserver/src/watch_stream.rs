@@ -1,9 +1,12 @@
 //! Sends the events of a watch to a client: in a response body, or over a WebSocket.
 
 use std::convert::Infallible;
+use std::io::Write as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use futures_util::{SinkExt, StreamExt, stream};
 use http::HeaderMap;
 use http_body_util::{BodyExt, StreamBody};
@@ -32,6 +35,13 @@ impl WatchStream {
     pub(crate) fn body(self) -> OutBody {
         let frames = stream::unfold(Some(self), |stream| async { stream?.frame().await });
         BodyExt::boxed(StreamBody::new(frames))
+    }
+
+    /// Like [`Self::body`], with each frame as a gzip member, so that an idle watch holds no
+    /// compressor.
+    pub(crate) fn gzip_body(self) -> OutBody {
+        let compress = |frame: Frame<Bytes>| frame.map_data(|data| gzip_member(&data));
+        BodyExt::boxed(self.body().map_frame(compress))
     }
 
     /// The response that upgrades the connection. Each event is then one message.
@@ -107,5 +117,37 @@ impl WatchStream {
             Encoding::Protobuf => Message::Binary(event.slice(LENGTH_PREFIX..)),
             Encoding::Cbor => Message::Binary(event),
         })
+    }
+}
+
+fn gzip_member(data: &[u8]) -> Bytes {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(data).expect("a Vec takes every write");
+
+    // Go's reader holds the data of a member's final block back until the next member begins. The
+    // flush leaves that block empty.
+    encoder.flush().expect("a Vec takes every write");
+    encoder.finish().expect("a Vec takes every write").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+
+    use flate2::read::MultiGzDecoder;
+
+    use super::*;
+
+    #[test]
+    fn gzip_members_are_flushed_before_they_end_and_form_one_stream() {
+        const FLUSH_MARKER: [u8; 4] = [0, 0, 0xff, 0xff];
+
+        let members = ["one\n", "two\n"].map(|event| gzip_member(event.as_bytes()));
+        assert!(members[0].windows(4).any(|bytes| bytes == FLUSH_MARKER));
+
+        let body = members.concat();
+        let mut text = String::new();
+        MultiGzDecoder::new(body.as_slice()).read_to_string(&mut text).unwrap();
+        assert_eq!(text, "one\ntwo\n");
     }
 }

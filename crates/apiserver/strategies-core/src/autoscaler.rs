@@ -1,14 +1,16 @@
-//! Validation of HorizontalPodAutoscalers.
+//! The generation and validation of HorizontalPodAutoscalers.
 
 use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, Feature, names};
 use knarr_apiserver_context_core::Attributes;
+use knarr_apiserver_context_core::convert::for_validation;
+use knarr_apiserver_context_core::object::set;
 use knarr_json_core::Value;
 
-use crate::formats;
 use crate::part::Part;
+use crate::{formats, meta};
 
 const SOURCES: [(&str, &str); 5] = [
     ("ContainerResource", "containerResource"),
@@ -20,6 +22,23 @@ const SOURCES: [(&str, &str); 5] = [
 const SELECT_POLICIES: [&str; 3] = ["Disabled", "Max", "Min"];
 const MAX_WINDOW: i64 = 3600;
 const MAX_PERIOD: i64 = 1800;
+
+/// Sets the generation to 1 at creation, and raises it when the spec changes.
+pub(crate) fn count_generation(attributes: &Attributes<'_>, tree: &mut Value) {
+    if !attributes.features.has(Feature::HpaGeneration) || attributes.subresource == "status" {
+        return;
+    }
+    let Some(live) = attributes.old else {
+        return set(tree, &["metadata", "generation"], 1.into());
+    };
+
+    // In autoscaling/v1, a part of the spec is in annotations.
+    let kind = attributes.kind;
+    let is_changed = for_validation(kind, tree)["spec"] != for_validation(kind, live)["spec"];
+    if is_changed {
+        meta::raise_generation(tree, live);
+    }
+}
 
 pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");

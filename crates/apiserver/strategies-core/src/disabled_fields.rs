@@ -23,7 +23,7 @@ const POD_TEMPLATE: &str = "";
 
 /// Fields whose feature gates can be enabled, by resource. Dropping one from a Pod causes a
 /// warning.
-const SWITCHABLE: [(&str, &str, Feature); 3] = [
+const SWITCHABLE: [(&str, &str, Feature); 5] = [
     (
         POD_TEMPLATE,
         "spec.volumes[].projected.sources[].clusterTrustBundle",
@@ -39,6 +39,8 @@ const SWITCHABLE: [(&str, &str, Feature); 3] = [
         "spec.updateStrategy.rollingUpdate.maxUnavailable",
         Feature::MaxUnavailableStatefulSet,
     ),
+    ("csidrivers", "spec.preventPodSchedulingIfMissing", Feature::VolumeLimitScaling),
+    ("nodes", "status.nodeInfo.runningInUserNamespace", Feature::KubeletInUserNamespace),
 ];
 
 /// Other fields, by built-in resource.

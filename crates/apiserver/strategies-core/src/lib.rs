@@ -11,6 +11,7 @@ mod access;
 mod api_service;
 mod autoscaler;
 mod batch;
+mod capacity_request_policy;
 mod certificate;
 mod certificate_projection;
 mod cluster;
@@ -22,6 +23,7 @@ mod custom;
 mod definition;
 mod definition_status;
 mod device_claim;
+mod device_taint_rule;
 mod disabled_fields;
 mod disruption_budget;
 mod escalation;
@@ -59,6 +61,7 @@ mod security;
 mod service;
 mod status;
 mod storage;
+mod storage_version_migration;
 mod structural;
 mod volume;
 mod volume_source;
@@ -393,6 +396,7 @@ static STRATEGIES: &[Strategy] = &[
         ..counted("batch", "cronjobs")
     },
     Strategy {
+        prepare: |_, attributes, tree| autoscaler::count_generation(attributes, tree),
         validate: autoscaler::validate,
         validate_status: status::validate_autoscaler,
         ..row("autoscaling", "horizontalpodautoscalers")
@@ -476,7 +480,7 @@ static STRATEGIES: &[Strategy] = &[
         ..row("certificates.k8s.io", "clustertrustbundles")
     },
     Strategy {
-        prepare: |_, attributes, tree| pod_certificate_status::prepare(attributes, tree),
+        prepare: |_, attributes, tree| status::reset_metadata(attributes, tree),
         validate_in_context: pod_certificate_request::validate,
         ..row("certificates.k8s.io", "podcertificaterequests")
     },
@@ -528,6 +532,16 @@ static STRATEGIES: &[Strategy] = &[
         ..counted(RESOURCE, "deviceclasses")
     },
     Strategy {
+        returns_deleted: true,
+        prepare: |ctx, attributes, tree| {
+            status::reset_metadata(attributes, tree);
+            device_taint_rule::prepare(tree, attributes.old, ctx.now);
+        },
+        validate: |_, tree, out| device_taint_rule::validate(tree, out),
+        validate_status: device_taint_rule::validate_status,
+        ..counted(RESOURCE, "devicetaintrules")
+    },
+    Strategy {
         prepare: |_, attributes, tree| resource_claim_status::prepare(tree, attributes.old),
         authorize: resource_claim_status::authorize,
         validate: resource_claim_status::validate_claim,
@@ -545,7 +559,7 @@ static STRATEGIES: &[Strategy] = &[
         prepare: |ctx, attributes, tree| resource_slice::prepare(tree, attributes.old, ctx.now),
         validate: |attributes, tree, out| {
             resource_slice::warn(attributes, tree);
-            resource_slice::validate_slice(tree, attributes.old, out);
+            resource_slice::validate_slice(attributes, tree, out);
         },
         ..counted(RESOURCE, "resourceslices")
     },
@@ -564,7 +578,11 @@ static STRATEGIES: &[Strategy] = &[
         generation: Generation::UpdateOnly,
         ..row(STORAGE, "csidrivers")
     },
-    Strategy { validate: storage::validate_node, ..row(STORAGE, "csinodes") },
+    Strategy {
+        prepare: |_, attributes, tree| status::reset_metadata(attributes, tree),
+        validate: storage::validate_node,
+        ..row(STORAGE, "csinodes")
+    },
     Strategy {
         validate: |attributes, tree, out| storage::validate_attachment(tree, attributes.old, out),
         validate_status: status::validate_attachment,
@@ -573,6 +591,14 @@ static STRATEGIES: &[Strategy] = &[
     Strategy {
         validate: |attributes, tree, out| storage::validate_capacity(tree, attributes.old, out),
         ..row(STORAGE, "csistoragecapacities")
+    },
+    Strategy {
+        prepare: |_, attributes, tree| status::reset_metadata(attributes, tree),
+        validate: |attributes, tree, out| {
+            storage_version_migration::validate(tree, attributes.old, out)
+        },
+        validate_status: storage_version_migration::validate_status,
+        ..row("storagemigration.k8s.io", "storageversionmigrations")
     },
     Strategy {
         validate: |_, tree, out| flow_control::validate_flow_schema(tree, out),
@@ -663,6 +689,7 @@ impl Strategy {
         // An unchanged spec is not validated again.
         if self.validates_unchanged_spec || !attributes.old.is_some_and(has_same_spec) {
             (self.validate)(attributes, &tree, &mut causes);
+            volume::validate_template_images(attributes, &tree, &mut causes);
         }
         if let (Some(live), "status") = (attributes.old, attributes.subresource) {
             (self.validate_status)(&Part::root(&tree).get("status"), live, &mut causes);

@@ -83,9 +83,14 @@ pub fn count_generation(kind: &Kind, tree: &mut Value, live: &Value) {
         }
     };
     if is_changed {
-        let generation = live.pointer("/metadata/generation").and_then(Value::as_i64).unwrap_or(0);
-        set(tree, &["metadata", "generation"], generation.saturating_add(1).into());
+        raise_generation(tree, live);
     }
+}
+
+/// Sets the generation that follows the live object's; 1 if that has none.
+pub(crate) fn raise_generation(tree: &mut Value, live: &Value) {
+    let generation = live.pointer("/metadata/generation").and_then(Value::as_i64).unwrap_or(0);
+    set(tree, &["metadata", "generation"], generation.saturating_add(1).into());
 }
 
 /// The object without type, metadata and status.

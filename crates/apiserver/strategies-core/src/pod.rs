@@ -5,7 +5,8 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api_core::{Cause, names};
+use knarr_api_core::resources::has_pod_level;
+use knarr_api_core::{Cause, Feature, Features, names, pod_level_defaults};
 use knarr_apiserver_context_core::Attributes;
 use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::{copy, text};
@@ -13,15 +14,48 @@ use knarr_json_core::{Value, json};
 use knarr_pod_api_core::placement::apply_match_label_keys;
 
 use crate::part::Part;
-use crate::{pod_resize, pod_spec, pod_update};
+use crate::{pod_resize, pod_spec, pod_update, volume};
 
 /// Sets a Pod's server-owned fields.
 pub(crate) fn prepare(attributes: &Attributes<'_>, pod: &mut Value, now: Timestamp) {
+    let features = attributes.features;
     match (attributes.old, attributes.subresource) {
-        (None, _) => begin(pod, now),
+        (None, _) => begin(pod, features, now),
         (Some(live), "status") => preserve_reported(pod, live),
+        (Some(live), "") => preserve_pod_level_resources(pod, live, features),
+        (Some(live), "resize") => {
+            preserve_pod_level_resources(pod, live, features);
+            default_pod_level_resources(pod, features);
+        }
         _ => {}
     }
+}
+
+/// Keeps `spec.resources` if an update omits it, as a client that predates the field does.
+fn preserve_pod_level_resources(pod: &mut Value, live: &Value, features: Features) {
+    let is_dropped = pod["spec"]["resources"].is_null() && live["spec"]["resources"].is_object();
+    if is_dropped && features.has(Feature::PodLevelResourcesFixDefaulting) {
+        copy(&live["spec"], &mut pod["spec"], "resources");
+    }
+}
+
+/// Defaults `spec.resources` after admission. Without the gate, the schema has done it before.
+fn default_pod_level_resources(pod: &mut Value, features: Features) {
+    if !features.has(Feature::PodLevelResourcesFixDefaulting) {
+        return;
+    }
+
+    if has_fixed_qos_rules(pod) {
+        pod_level_defaults::add_requests_for_limits(&mut pod["spec"]);
+    } else {
+        pod_level_defaults::add_requests_and_limits(&mut pod["spec"]);
+    }
+}
+
+/// Whether the Pod's defaults and QoS class ignore the `PodLevelResourcesFix` gates. A mirror Pod
+/// can be created again while its static Pod runs, and the kubelet takes the cgroup from its class.
+fn has_fixed_qos_rules(pod: &Value) -> bool {
+    !pod["metadata"]["annotations"][MIRROR].is_null()
 }
 
 /// Keeps the owners, and the QoS class and observed generations if a status update omits them
@@ -49,9 +83,11 @@ fn preserve_reported(pod: &mut Value, live: &Value) {
 }
 
 /// Initializes a new Pod: phase Pending, QoS class, and selectors from `matchLabelKeys`.
-fn begin(pod: &mut Value, now: Timestamp) {
+fn begin(pod: &mut Value, features: Features, now: Timestamp) {
     apply_match_label_keys(pod);
-    let class = qos_class(pod);
+    default_pod_level_resources(pod, features);
+
+    let class = qos_class(pod, features);
     pod["status"] = json!({"phase": "Pending", "qosClass": class});
     if pod["spec"]["schedulingGates"].as_array().is_some_and(|gates| !gates.is_empty()) {
         pod["status"]["conditions"] = json!([{"type": "PodScheduled", "status": "False",
@@ -74,12 +110,16 @@ pub(crate) fn grace_period(pod: &Value, requested: Option<i64>) -> i64 {
 }
 
 /// Guaranteed, Burstable or BestEffort, by the requests and limits of all containers, or those of
-/// the Pod as a whole if it has some.
-pub(crate) fn qos_class(pod: &Value) -> &'static str {
+/// the Pod as a whole if it has some. The class is recorded at creation, and never changes.
+pub(crate) fn qos_class(pod: &Value, features: Features) -> &'static str {
     let spec = &pod["spec"];
+    let ignores_empty =
+        features.has(Feature::PodLevelResourcesFixKubeletQosClass) && !has_fixed_qos_rules(pod);
+    let is_pod_level =
+        if ignores_empty { has_pod_level(spec) } else { spec["resources"].is_object() };
+
     let lists = ["containers", "initContainers"];
     let containers = lists.iter().flat_map(|list| spec[list].as_array().into_iter().flatten());
-    let is_pod_level = spec["resources"].is_object();
     let owners: Vec<&Value> = if is_pod_level { [spec].into() } else { containers.collect() };
 
     if owners.iter().all(|owner| is_best_effort(&owner["resources"])) {
@@ -136,9 +176,7 @@ pub(crate) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
             }
         }
     }
-    for volume in spec.get("volumes").items().filter(|volume| volume.get("image").is_set()) {
-        volume.get("image").get("reference").require(out);
-    }
+    volume::require_image_references(&spec, out);
 
     if let Some(live) = attributes.old {
         validate_mirror(&root.get("metadata").get("annotations"), live, out);
@@ -151,7 +189,7 @@ pub(crate) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
     match (attributes.old, attributes.subresource) {
         (None, _) => validate_create(&spec, out),
         (Some(live), "ephemeralcontainers") => validate_ephemeral_containers(&spec, live, out),
-        (Some(live), "resize") => pod_resize::validate(pod, live, out),
+        (Some(live), "resize") => pod_resize::validate(pod, live, attributes.features, out),
         (Some(live), _) => pod_update::validate(&spec, &live["spec"], out),
     }
 }
@@ -236,6 +274,7 @@ mod tests {
 
     #[test]
     fn qos_class_follows_requests_and_limits() {
+        let qos_class = |pod: &Value| super::qos_class(pod, Features::default());
         let pod = |resources: Value| json!({"spec": {"containers": [{"resources": resources}]}});
         let both = json!({"cpu": "1", "memory": "1Gi"});
         assert_eq!(qos_class(&pod(json!({}))), "BestEffort");

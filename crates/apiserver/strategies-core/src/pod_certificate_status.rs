@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api_core::{Cause, pem};
-use knarr_apiserver_context_core::object::{copy, text};
+use knarr_api_core::{Cause, ObjectKey, pem};
+use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::signers::may_use_signer;
 use knarr_apiserver_context_core::{Attributes, Context};
 use knarr_json_core::Value;
@@ -21,27 +21,23 @@ const MAX_CLOCK_SKEW_SECONDS: i64 = 300;
 /// The least distance of `beginRefreshAt` from both ends of the validity.
 const REFRESH_MARGIN_SECONDS: i64 = 600;
 
-/// Resets the metadata in a status update.
-pub(crate) fn prepare(attributes: &Attributes<'_>, tree: &mut Value) {
-    if let (Some(live), "status") = (attributes.old, attributes.subresource) {
-        for key in ["labels", "annotations", "finalizers", "ownerReferences"] {
-            copy(&live["metadata"], &mut tree["metadata"], key);
-        }
-    }
-}
-
 pub(crate) fn validate(
     ctx: &Context,
     attributes: &Attributes<'_>,
     (tree, live): (&Value, &Value),
     out: &mut Vec<Cause>,
 ) {
-    let spec = Part::root(live).get("spec");
     let status = Part::root(tree).get("status");
     let old = Part::root(live).get("status");
     if *status.value == *old.value || status.is_empty() && old.is_empty() {
         return;
     }
+
+    // Only the storage version has `pkixPublicKey`. The spec is immutable.
+    let key = ObjectKey::new(attributes.namespace, attributes.name);
+    let stored = ctx.snapshot.tree(attributes.kind, &key);
+    let stored = stored.filter(|stored| stored["metadata"]["uid"] == live["metadata"]["uid"]);
+    let spec = Part::root(stored.as_ref().unwrap_or(live)).get("spec");
 
     validate_conditions(&status.get("conditions"), out);
     if out.is_empty() {

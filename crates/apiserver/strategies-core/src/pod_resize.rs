@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use knarr_api_core::Cause;
+use knarr_api_core::{Cause, Features};
 use knarr_apiserver_context_core::object::text;
 use knarr_json_core::{Map, Value};
 
@@ -20,7 +20,7 @@ pub(crate) fn unresizable(live: &Value) -> Option<&'static str> {
     }
 }
 
-pub(crate) fn validate(pod: &Value, live: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate(pod: &Value, live: &Value, features: Features, out: &mut Vec<Cause>) {
     if let Some(pod_kind) = unresizable(live) {
         *out = [Cause::forbidden("", &alloc::format!("{pod_kind} pods cannot be resized"))].into();
         return;
@@ -29,7 +29,7 @@ pub(crate) fn validate(pod: &Value, live: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(pod);
     let spec = root.get("spec");
     let class = text(live, "/status/qosClass");
-    if class != qos_class(pod) {
+    if class != qos_class(pod, features) {
         let detail = "Pod QOS Class may not change as a result of resizing";
         spec.invalid_as(&class.into(), detail, out);
     }

@@ -1,22 +1,21 @@
 //! Preparation and validation of ResourceSlices, in which DRA drivers publish devices.
 
 use alloc::format;
-use alloc::string::{String, ToString};
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api_core::quantity::Quantity;
-use knarr_api_core::{Cause, names};
+use knarr_api_core::{Cause, Features, names};
 use knarr_apiserver_context_core::Attributes;
 use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::{set as put, text};
 use knarr_json_core::Value;
 
+use crate::capacity_request_policy;
 use crate::device_claim::{
     name_of, validate_driver_name, validate_list, validate_pool_name, validate_qualified_name,
     validate_set, validate_taint,
 };
-use crate::formats::quantity;
 use crate::part::Part;
 
 const MAX_DEVICES: usize = 128;
@@ -30,10 +29,9 @@ const MAX_ATTRIBUTE_VALUES: usize = 48;
 const MAX_ATTRIBUTE: usize = 64;
 const MAX_TAINTS: usize = 16;
 const MAX_CONDITIONS: usize = 4;
-const MAX_VALUES: usize = 10;
 const SELECTIONS: [&str; 4] = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
 
-pub(crate) fn validate_slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_slice(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     let pool = spec.get("pool");
     validate_driver_name(&spec.get("driver"), out);
@@ -49,17 +47,17 @@ pub(crate) fn validate_slice(tree: &Value, live: Option<&Value>, out: &mut Vec<C
         generation.invalid("must be greater than or equal to zero", out);
     }
 
-    if let Some(live) = live.map(|live| &live["spec"]) {
+    if let Some(live) = attributes.old.map(|live| &live["spec"]) {
         pool.get("name").immutable(&live["pool"]["name"], out);
         spec.get("driver").immutable(&live["driver"], out);
         spec.get("nodeName").immutable(&live["nodeName"], out);
     }
 
     validate_slice_nodes(&spec, out);
-    validate_devices_and_counters(&spec, out);
+    validate_devices_and_counters(&spec, attributes.features, out);
 }
 
-fn validate_devices_and_counters(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_devices_and_counters(spec: &Part<'_>, features: Features, out: &mut Vec<Cause>) {
     let counters = spec.get("sharedCounters");
     let devices = spec.get("devices");
     if counters.is_set() && devices.is_set() {
@@ -73,7 +71,7 @@ fn validate_devices_and_counters(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let max = if is_advanced { MAX_ADVANCED_DEVICES } else { MAX_DEVICES };
     let is_per_device = spec.get("perDeviceNodeSelection").value == &Value::Bool(true);
     validate_set(&devices, max, name_of, out, &mut |entry, out| {
-        validate_device(entry, is_per_device, out)
+        validate_device(entry, is_per_device, features, out)
     });
 
     validate_set(&counters, MAX_COUNTER_SETS, name_of, out, &mut |set, out| {
@@ -223,7 +221,12 @@ fn validate_node_field(requirement: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn validate_device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
+fn validate_device(
+    device: &Part<'_>,
+    is_per_device: bool,
+    features: Features,
+    out: &mut Vec<Cause>,
+) {
     device.get("name").validate_with(names::dns1123_label, out);
 
     let attributes = device.get("attributes");
@@ -245,7 +248,7 @@ fn validate_device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>)
         validate_attribute(&value, out);
     }
 
-    validate_capacities(device, out);
+    validate_capacities(device, features, out);
 
     validate_list(&device.get("taints"), MAX_TAINTS, out, &mut validate_taint);
     let set_name = |part: &Part<'_>| part.get("counterSet").text().into();
@@ -259,14 +262,14 @@ fn validate_device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>)
     validate_binding_conditions(device, out);
 }
 
-fn validate_capacities(device: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_capacities(device: &Part<'_>, features: Features, out: &mut Vec<Cause>) {
     let capacity = device.get("capacity");
     let is_shared = device.get("allowMultipleAllocations").value == &Value::Bool(true);
     for (name, amount) in capacity.entries() {
         validate_qualified_name(&capacity, name, out);
         let policy = amount.get("requestPolicy");
         if policy.is_set() && is_shared {
-            validate_request_policy(&amount.get("value"), &policy, out);
+            capacity_request_policy::validate(&amount.get("value"), &policy, features, out);
         } else if policy.is_set() {
             policy.forbidden("allowMultipleAllocations must be true", out);
         }
@@ -328,103 +331,6 @@ fn validate_attribute(attribute: &Part<'_>, out: &mut Vec<Cause>) {
         0 => attribute.invalid_as(&"".into(), detail, out),
         1 => {}
         _ => attribute.invalid(detail, out),
-    }
-}
-
-fn validate_request_policy(capacity: &Part<'_>, policy: &Part<'_>, out: &mut Vec<Cause>) {
-    let [default, values, range] =
-        ["default", "validValues", "validRange"].map(|field| policy.get(field));
-    let capacity = quantity(capacity.value).unwrap_or_default();
-    let has_values = !values.is_empty();
-    let has_range = range.is_set();
-
-    match quantity(default.value) {
-        _ if has_values && has_range => policy.forbidden(
-            "exactly one policy can be specified, cannot specify \"validValues\" and \
-             \"validRange\" at the same time",
-            out,
-        ),
-        None if has_values => default.required("required when validValues is defined", out),
-        None if has_range => default.required("required when validRange is defined", out),
-        Some(default) if has_values => validate_valid_values(&values, &default, &capacity, out),
-        Some(default) if has_range => validate_valid_range(&range, &default, &capacity, out),
-        _ => {}
-    }
-}
-
-fn validate_valid_values(
-    values: &Part<'_>,
-    default: &Quantity,
-    capacity: &Quantity,
-    out: &mut Vec<Cause>,
-) {
-    let amount = |part: &Part<'_>| quantity(part.value).unwrap_or_default();
-    let items: Vec<Part<'_>> = values.items().collect();
-    for pair in items.windows(2).filter(|pair| amount(&pair[0]) > amount(&pair[1])) {
-        pair[1].invalid("values must be sorted in ascending order", out);
-    }
-
-    let key = |part: &Part<'_>| quantity(part.value).unwrap_or_default().value().to_string().into();
-    validate_set(values, MAX_VALUES, key, out, &mut |value, out| {
-        if amount(value) > *capacity {
-            value.invalid(&format!("option is larger than capacity value: {capacity}"), out);
-        }
-    });
-
-    if items.len() > MAX_VALUES || !items.iter().any(|value| amount(value) == *default) {
-        let detail = "default value is not valid according to the requestPolicy";
-        values.invalid_as(&default.to_string().into(), detail, out);
-    }
-}
-
-fn validate_valid_range(
-    range: &Part<'_>,
-    default: &Quantity,
-    capacity: &Quantity,
-    out: &mut Vec<Cause>,
-) {
-    let min_field = range.get("min");
-    let Some(min) = quantity(min_field.value) else {
-        return min_field.required("required when validRange is defined", out);
-    };
-    let mut report = |field: &Part<'_>, shown: &Quantity, detail: String| {
-        field.invalid_as(&shown.to_string().into(), &detail, out);
-    };
-
-    if min > *capacity {
-        report(&min_field, &min, format!("min is larger than capacity value: {capacity}"));
-    }
-    if *default < min {
-        report(&min_field, default, format!("default is less than min: {min}"));
-    }
-
-    let max_field = range.get("max");
-    let max = quantity(max_field.value);
-    if let Some(max) = &max {
-        if min > *max {
-            report(&max_field, &min, format!("min is larger than max: {max}"));
-        }
-        if max > capacity {
-            report(&max_field, max, format!("max is larger than capacity value: {capacity}"));
-        }
-        if default > max {
-            report(&max_field, default, format!("default is more than max: {max}"));
-        }
-    }
-
-    let step_field = range.get("step");
-    let Some(step) = quantity(step_field.value) else { return };
-    let first = &min + &step;
-    if first > *capacity {
-        let detail = format!("one step {first} is larger than capacity value: {capacity}");
-        report(&step_field, &step, detail);
-    }
-
-    for value in [Some(default), max.as_ref()].into_iter().flatten() {
-        if (value.value() - min.value()) % step.value().max(1) != 0 {
-            let detail = format!("value is not a multiple of a given step ({step}) from ({min})");
-            report(&step_field, value, detail);
-        }
     }
 }
 

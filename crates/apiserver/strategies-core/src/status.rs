@@ -1,11 +1,13 @@
-//! Validation of status updates, for the kinds whose rules are short. Each function takes the new
-//! status and the live object.
+//! Status updates of the kinds whose rules are short. Each validation takes the new status and the
+//! live object.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names};
+use knarr_apiserver_context_core::Attributes;
+use knarr_apiserver_context_core::object::copy;
 use knarr_json_core::Value;
 use knarr_jsonpath_core::JsonPath;
 
@@ -20,6 +22,15 @@ character or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName',  or 'ReasonA,Reas
 const MAX_REASON: usize = 1024;
 const MAX_MESSAGE: usize = 32 * 1024;
 const MAX_ATTACHMENT_METADATA: usize = 256 * 1024;
+
+/// Undoes a status update's changes to the metadata (upstream's `ResetObjectMetaForStatus`).
+pub(crate) fn reset_metadata(attributes: &Attributes<'_>, tree: &mut Value) {
+    if let (Some(live), "status") = (attributes.old, attributes.subresource) {
+        for key in ["labels", "annotations", "finalizers", "ownerReferences"] {
+            copy(&live["metadata"], &mut tree["metadata"], key);
+        }
+    }
+}
 
 /// Validates the status of Deployments, ReplicaSets and ReplicationControllers.
 pub(crate) fn validate_replicas(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {

@@ -5,7 +5,9 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::quantity::Quantity;
-use knarr_api_core::{Cause, names};
+use knarr_api_core::{Cause, Feature, names};
+use knarr_apiserver_context_core::Attributes;
+use knarr_apiserver_context_core::workloads::pod_template;
 use knarr_json_core::Value;
 
 use crate::part::Part;
@@ -38,6 +40,27 @@ pub(crate) fn validate_volumes<'v>(list: &Part<'v>, out: &mut Vec<Cause>) -> Vol
         }
     }
     valid
+}
+
+/// Requires the `reference` of each image volume in a Pod's spec.
+pub(crate) fn require_image_references(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    for volume in spec.get("volumes").items().filter(|volume| volume.get("image").is_set()) {
+        volume.get("image").get("reference").require(out);
+    }
+}
+
+/// Like [`require_image_references`] for an object's Pod template, if it has one.
+pub(crate) fn validate_template_images(
+    attributes: &Attributes<'_>,
+    tree: &Value,
+    out: &mut Vec<Cause>,
+) {
+    if attributes.features.has(Feature::ImageVolumeReferenceRequired)
+        && let Some((path, template)) = pod_template(attributes, tree)
+    {
+        let template = Part::root(template).shown_at(path.into());
+        require_image_references(&template.get("spec"), out);
+    }
 }
 
 fn validate_source(volume: &Part<'_>, out: &mut Vec<Cause>) {

@@ -75,9 +75,11 @@ pub(crate) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
         "param_ref" => param_ref(&object["spec"]["paramRef"]),
         "certificate_state" => certificate_state(object).to_owned(),
         "event_count" => return event_count(object).into(),
+        "established" => return (condition(object, "Established") == Some("True")).into(),
         function => {
-            let content =
-                networking_cell(function, object).or_else(|| storage_cell(function, object));
+            let content = networking_cell(function, object)
+                .or_else(|| storage_cell(function, object))
+                .or_else(|| extension_cell(function, object, now));
             return content.map_or_else(|| prefixed_cell(function, object, now), Value::from);
         }
     };
@@ -141,6 +143,42 @@ fn storage_cell(function: &str, object: &Value) -> Option<String> {
         "lifecycle_modes" => strings(object, "/spec/volumeLifecycleModes").join(","),
         _ => return None,
     })
+}
+
+/// The cells of CustomResourceDefinitions, StorageVersionMigrations and DeviceTaintRules.
+fn extension_cell(function: &str, object: &Value, now: Timestamp) -> Option<String> {
+    Some(match function {
+        "served_versions" => served_versions(object),
+        "short_names" => strings(object, "/spec/names/shortNames").join(","),
+        "migration_resource" => {
+            qualified(text(object, "/spec/resource/resource"), text(object, "/spec/resource/group"))
+        }
+        "migration_status" => migration_status(object).to_owned(),
+        "time_added" => match text(object, "/spec/taint/timeAdded") {
+            "" => String::new(),
+            time => since(time, now),
+        },
+        _ => return None,
+    })
+}
+
+/// A CRD's served versions in alphabetical order, such as `v1(storage),v1beta1`.
+fn served_versions(definition: &Value) -> String {
+    let served = items(definition, "/spec/versions").filter(|version| version["served"] == true);
+    let label = |version: &Value| {
+        let mark = if version["storage"] == true { "(storage)" } else { "" };
+        format!("{}{mark}", text(version, "/name"))
+    };
+
+    let mut labels: Vec<String> = served.map(label).collect();
+    labels.sort();
+    labels.join(",")
+}
+
+fn migration_status(migration: &Value) -> &str {
+    let true_ones = items(migration, "/status/conditions").filter(|it| it["status"] == "True");
+    let mut types = true_ones.map(|it| text(it, "/type"));
+    types.rfind(|it| ["Running", "Succeeded", "Failed"].contains(it)).unwrap_or("Unknown")
 }
 
 /// A class's name, marked if it has `is-default-class` with one of these annotation prefixes.

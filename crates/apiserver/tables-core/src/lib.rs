@@ -15,10 +15,11 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 
 use jiff::Timestamp;
 use knarr_api_core::json::items;
-use knarr_api_core::{Kind, Status};
+use knarr_api_core::{Feature, Features, Kind, Status, VersionedRow};
 use knarr_apiserver_context_core::convert;
 use knarr_apiserver_context_core::object::text;
 use knarr_json_core::{Value, json};
@@ -38,12 +39,19 @@ pub struct TableOptions {
     pub row: RowObject,
     /// False after the first event of a watch.
     pub has_columns: bool,
+    /// The cluster's features, whose version selects the columns.
+    pub features: Features,
 }
 
 impl TableOptions {
     /// The defaults: column definitions, and metadata in each row.
     pub fn new(api_version: &'static str) -> Self {
-        Self { api_version, row: RowObject::Metadata, has_columns: true }
+        Self {
+            api_version,
+            row: RowObject::Metadata,
+            has_columns: true,
+            features: Features::default(),
+        }
     }
 }
 
@@ -108,7 +116,7 @@ impl<'a> Column<'a> {
             "d" => "date",
             _ => "string",
         };
-        let is_name = name == "Name" || letter == "n";
+        let is_name = letter == "n" || name == "Name" && letter != "s";
         Self { name: name.replace('_', " "), kind, is_name, wide, source, empty }
     }
 
@@ -151,12 +159,13 @@ fn field(object: &Value, path: &str) -> Value {
 }
 
 /// The columns of a built-in kind.
-fn columns(kind: &Kind) -> Vec<Column<'static>> {
+fn columns(kind: &Kind, features: Features) -> Vec<Column<'static>> {
     let resource = match kind.plural.as_str() {
         "events" => "events".to_owned(),
         _ => kind.group_resource().to_string(),
     };
-    let row = COLUMNS.lines().find_map(|line| line.strip_prefix(&resource)?.strip_prefix(' '));
+    let mut rows = VersionedRow::of_version(COLUMNS, features.version());
+    let row = rows.find_map(|line| line.strip_prefix(&resource)?.strip_prefix(' '));
     row.unwrap_or(FALLBACK).split(' ').map(Column::parse).collect()
 }
 
@@ -164,7 +173,7 @@ fn columns(kind: &Kind) -> Vec<Column<'static>> {
 pub fn table(
     kind: &Kind,
     mut objects: Vec<Value>,
-    TableOptions { api_version, row, has_columns }: TableOptions,
+    TableOptions { api_version, row, has_columns, features }: TableOptions,
     metadata: Value,
     now: Timestamp,
 ) -> Value {
@@ -174,10 +183,14 @@ pub fn table(
         objects.sort_by_key(|schema| number(schema, "/spec/matchingPrecedence"));
     }
 
-    let (definitions, cells) = match kind.custom {
+    let (definitions, mut cells) = match kind.custom {
         true => custom::columns_and_cells(kind, &objects, now),
-        false => columns_and_cells(kind, &objects, now),
+        false => columns_and_cells(kind, &objects, features, now),
     };
+    if is_resource("storageclasses") && features.has(Feature::SingleDefaultStorageClass) {
+        mark_one_default(&objects, &mut cells);
+    }
+
     let mut table = json!({"kind": "Table", "apiVersion": api_version, "metadata": metadata,
         "columnDefinitions": has_columns.then_some(definitions)});
 
@@ -191,6 +204,20 @@ pub fn table(
     }
     table["rows"] = rows.into();
     table
+}
+
+/// Leaves `(default)` only in the name of the class that admission chooses: the newest one, and of
+/// those the first by name.
+fn mark_one_default(classes: &[Value], cells: &mut [Vec<Value>]) {
+    let name = |row: usize| text(&classes[row], "/metadata/name");
+    let created = |row: usize| text(&classes[row], "/metadata/creationTimestamp");
+
+    let mut marked: Vec<usize> =
+        (0..classes.len()).filter(|&row| cells[row][0] != name(row)).collect();
+    marked.sort_by_key(|&row| (Reverse(created(row)), name(row)));
+    for row in marked.into_iter().skip(1) {
+        cells[row][0] = name(row).into();
+    }
 }
 
 /// The row conditions of a Pod that has terminated.
@@ -208,11 +235,12 @@ fn completed(pod: &Value) -> Option<Value> {
 fn columns_and_cells(
     kind: &Kind,
     objects: &[Value],
+    features: Features,
     now: Timestamp,
 ) -> (Vec<Value>, Vec<Vec<Value>>) {
     let columns = match objects {
         [only] if only["kind"] == "Scale" => SCALE.split(' ').map(Column::parse).collect(),
-        _ => columns(kind),
+        _ => columns(kind, features),
     };
 
     // Column paths refer to the fields of the storage version.

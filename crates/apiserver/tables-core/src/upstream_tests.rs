@@ -1,6 +1,6 @@
 //! Compares tables with upstream's printers (`pkg/printers/internalversion/printers.go`).
 
-use knarr_api_core::Catalog;
+use knarr_api_core::{Catalog, KubernetesVersion};
 
 use super::*;
 
@@ -23,19 +23,30 @@ fn check(kind: &str, object: Value, expected: Value) {
     assert_eq!(cells, expected, "{kind}");
 }
 
+/// A kind's columns in the notation of `upstream_columns.txt`.
+fn column_line(kind: &Kind, features: Features) -> String {
+    let options = TableOptions { features, ..TableOptions::new("meta.k8s.io/v1") };
+    let table = table(kind, Vec::new(), options, json!({}), Timestamp::UNIX_EPOCH);
+    let columns = items(&table, "/columnDefinitions").map(|column| {
+        let [name, kind, format] = ["/name", "/type", "/format"].map(|it| text(column, it));
+        let wide = if column["priority"] == 1 { "*" } else { "" };
+        let shown = format!("{name}:{kind}#{format}").replace(":string", "");
+        format!("{}{wide}", shown.trim_end_matches('#'))
+    });
+    format!("{} {}", kind.kind, columns.collect::<Vec<_>>().join(", "))
+}
+
 #[test]
 fn every_listable_kind_has_upstream_columns() {
-    let upstream = include_str!("upstream_columns.txt");
-    for kind in Catalog::storable().kinds().filter(|kind| kind.serves("list")) {
-        let table = table_of(kind, Vec::new());
-        let columns = items(&table, "/columnDefinitions").map(|column| {
-            let [name, kind, format] = ["/name", "/type", "/format"].map(|it| text(column, it));
-            let wide = if column["priority"] == 1 { "*" } else { "" };
-            let shown = format!("{name}:{kind}#{format}").replace(":string", "");
-            format!("{}{wide}", shown.trim_end_matches('#'))
-        });
-        let line = format!("{} {}", kind.kind, columns.collect::<Vec<_>>().join(", "));
-        assert!(upstream.lines().any(|known| known == line), "not upstream's columns: {line}");
+    for version in KubernetesVersion::ALL {
+        let upstream = VersionedRow::of_version(include_str!("upstream_columns.txt"), version);
+        let upstream: Vec<&str> = upstream.collect();
+
+        let features = Features::ALL.at(version);
+        for kind in Catalog::enabled(features).kinds().filter(|kind| kind.serves("list")) {
+            let line = column_line(kind, features);
+            assert!(upstream.contains(&line.as_str()), "not the columns of {version}: {line}");
+        }
     }
 }
 

@@ -75,8 +75,8 @@ struct Fixture {
 impl Fixture {
     fn new(pod: &str) -> Fixture {
         let pod: Value = serde_saphyr::from_str(pod).unwrap();
-        let rejection =
-            Allowlist::default().reject(&knarr_json_core::from_value(pod.clone()).unwrap());
+        let rejection = Allowlist::default()
+            .reject(&knarr_json_core::from_value(pod.clone()).unwrap(), Default::default());
         let node_addresses = vec!["192.0.2.1".to_owned()];
         let observed = Observed { node_addresses, rejection, ..Observed::default() };
 

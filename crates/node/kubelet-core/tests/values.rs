@@ -637,7 +637,8 @@ fn sysctls_must_be_safe_or_allowlisted() {
             {"sysctls": [{"name": name, "value": "1"}]}});
         spec.as_object_mut().unwrap().extend(host.as_object().unwrap().clone());
         let allowed: Vec<String> = allowed.iter().map(ToString::to_string).collect();
-        let rejected = Allowlist::with(&allowed).unwrap().reject(&pod(spec, "BestEffort"));
+        let rejected =
+            Allowlist::with(&allowed).unwrap().reject(&pod(spec, "BestEffort"), Default::default());
         rejected.map_or(String::new(), |why| format!("{}: {}", why.reason, why.message))
     };
 

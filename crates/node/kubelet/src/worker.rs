@@ -230,7 +230,7 @@ impl Worker {
                 .rejection
                 .or_else(|| self.devices.refused.clone())
                 .or_else(|| self.volumes.rejection())
-                .or_else(|| node.config.sysctls.reject(pod))
+                .or_else(|| node.config.sysctls.reject(pod, node.config.features))
                 .or_else(|| apparmor::reject(pod, node.config.has_apparmor)),
             device_health: self.devices.health(node, pod),
             allocated_generation: admitted.allocated_generation,

@@ -71,7 +71,7 @@ impl Cluster<'_> {
 
         let rejection =
             platform::reject(&pod, &RuntimeFeatures { supplemental_groups_policy: true })
-                .or_else(|| kubelet.sysctls.reject(&pod))
+                .or_else(|| kubelet.sysctls.reject(&pod, kubelet.features))
                 .or_else(|| apparmor::reject(&pod, knarr_sandbox::has_apparmor()));
         if let Some(Rejection { reason, message }) = rejection {
             return Some(format!("{reason}: {message}"));

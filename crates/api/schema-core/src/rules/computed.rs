@@ -1,7 +1,7 @@
 //! Computed defaults, which depend on image tags, sums over containers or other names.
 use alloc::string::ToString;
 
-use knarr_api_core::resources::{Requirement, containers_total};
+use knarr_api_core::pod_level_defaults;
 use knarr_json_core::{Map, Value, json};
 
 type Object = Map;
@@ -100,54 +100,9 @@ fn empty_dir(volume: &mut Object) {
     }
 }
 
-/// Defaults Pod-level resources. Huge page limits and CPU and memory requests default to the
-/// containers' sum; other missing requests default to the Pod's limits.
 fn default_pod_level_resources(pod: &mut Object) {
-    let spec = pod.get_mut("spec").filter(|spec| spec["resources"].is_object());
-    let Some(spec) = spec else { return };
-    let container_limits = containers_total(spec, Requirement::Limits);
-    let container_requests = containers_total(spec, Requirement::Requests);
-    let Some(resources) = spec.get_mut("resources").and_then(Value::as_object_mut) else { return };
-
-    if count(resources, "limits") + count(resources, "requests") > 0 {
-        for (name, sum) in container_limits.iter().filter(|(name, _)| is_huge_page(name)) {
-            if resources.get("requests").and_then(|r| r.get(name)).is_none() {
-                add_missing(resources, "limits", name, sum.to_string().into());
-            }
-        }
-    }
-
-    if count(resources, "limits") == 0 {
-        return;
-    }
-
-    for (name, sum) in
-        container_requests.iter().filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"))
-    {
-        add_missing(resources, "requests", name, sum.to_string().into());
-    }
-
-    let pod_limits =
-        resources.get("limits").and_then(Value::as_object).cloned().unwrap_or_default();
-    for (name, limit) in pod_limits {
-        if is_huge_page(&name) || matches!(name.as_str(), "cpu" | "memory") {
-            add_missing(resources, "requests", &name, limit);
-        }
-    }
-}
-
-fn is_huge_page(name: &str) -> bool {
-    name.starts_with("hugepages-")
-}
-
-fn count(resources: &Object, key: &str) -> usize {
-    resources.get(key).and_then(Value::as_object).map_or(0, Map::len)
-}
-
-fn add_missing(resources: &mut Object, key: &str, name: &str, value: Value) {
-    let list = resources.entry(key).or_insert_with(|| json!({}));
-    if let Value::Object(list) = list {
-        list.entry(name).or_insert(value);
+    if let Some(spec) = pod.get_mut("spec") {
+        pod_level_defaults::add_requests_for_limits(spec);
     }
 }
 

@@ -8,6 +8,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_api_core::KubernetesVersion;
 use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::pod_security::{Level, LevelVersion};
 use knarr_json_core::{Str, Value};
@@ -72,6 +73,7 @@ const CHECKS: &[Check] = &[
             (27, |pod| sysctls(pod, 6)),
             (29, |pod| sysctls(pod, 10)),
             (32, |pod| sysctls(pod, 12)),
+            (37, |pod| sysctls(pod, 14)),
         ],
     ),
     baseline("windowsHostProcess", &[(0, windows_host_process)]),
@@ -104,9 +106,13 @@ const CHECKS: &[Check] = &[
     ),
 ];
 
-/// All violations of a policy in a Pod.
-pub(super) fn evaluate(policy: LevelVersion, pod: PodLike<'_>) -> Vec<Violation> {
-    let minor = policy.version.0.unwrap_or(u32::MAX);
+/// All violations of a policy in a Pod. `latest`, and any later policy version, mean the cluster's.
+pub(super) fn evaluate(
+    policy: LevelVersion,
+    cluster: KubernetesVersion,
+    pod: PodLike<'_>,
+) -> Vec<Violation> {
+    let minor = policy.version.0.unwrap_or(u32::MAX).min(cluster.minor());
     let applies = |check: &&Check| {
         check.level <= policy.level && check.revisions.first().is_some_and(|(min, _)| *min <= minor)
     };

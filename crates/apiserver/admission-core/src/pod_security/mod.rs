@@ -10,7 +10,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::Status;
+use knarr_api_core::{KubernetesVersion, Status};
 use knarr_apiserver_context_core::lookup::{core, find_labels};
 use knarr_apiserver_context_core::object::{text, tree};
 use knarr_apiserver_context_core::pod_security::{Level, LevelVersion, Policy};
@@ -89,12 +89,13 @@ fn apply_policy(
     is_pod: bool,
 ) -> Result<(), Status> {
     let pod = PodLike::of(tree);
-    if let Some(message) = would_violate(policy.audit, pod) {
+    let cluster = ctx.config.features.version();
+    if let Some(message) = would_violate(policy.audit, cluster, pod) {
         annotate_audit(ctx, "audit-violations", &|| message.clone());
     }
 
     // A template is never refused: the Pods made from it are.
-    let violations = if is_pod { evaluate(policy.enforce, pod) } else { Vec::new() };
+    let violations = if is_pod { evaluate(policy.enforce, cluster, pod) } else { Vec::new() };
     if !violations.is_empty() {
         let message =
             format!("violates PodSecurity \"{}\": {}", policy.enforce, details(&violations));
@@ -102,7 +103,7 @@ fn apply_policy(
         return Err(Status::forbidden(attributes.resource, name, &message));
     }
 
-    if let Some(message) = would_violate(policy.warn, pod) {
+    if let Some(message) = would_violate(policy.warn, cluster, pod) {
         attributes.warn(message);
     }
     Ok(())
@@ -113,8 +114,12 @@ fn annotate_audit(ctx: &Context, key: &str, text: &dyn Fn() -> String) {
 }
 
 /// The message of the `audit` and `warn` modes, if the Pod violates `level`.
-fn would_violate(level: LevelVersion, pod: PodLike<'_>) -> Option<String> {
-    let violations = evaluate(level, pod);
+fn would_violate(
+    level: LevelVersion,
+    cluster: KubernetesVersion,
+    pod: PodLike<'_>,
+) -> Option<String> {
+    let violations = evaluate(level, cluster, pod);
     if violations.is_empty() {
         return None;
     }
@@ -227,7 +232,7 @@ fn violating_pods(ctx: &Context, namespace: &str, enforce: LevelVersion) -> Vec<
     let pods = pods.iter().filter(|pod| !has_exempt_class(ctx, pod));
     let pods = one_of_each_controller(pods);
 
-    let by_reasons = group_by_violations(&pods, enforce);
+    let by_reasons = group_by_violations(&pods, enforce, ctx.config.features.version());
 
     let mut warnings = Vec::new();
     if pods.len() > MAX_PODS_CHECKED {
@@ -253,10 +258,11 @@ fn violating_pods(ctx: &Context, namespace: &str, enforce: LevelVersion) -> Vec<
 fn group_by_violations<'a>(
     pods: &[&'a Value],
     enforce: LevelVersion,
+    cluster: KubernetesVersion,
 ) -> Vec<(String, Vec<&'a str>)> {
     let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
     for &pod in pods.iter().take(MAX_PODS_CHECKED) {
-        let violations = evaluate(enforce, PodLike::of(pod));
+        let violations = evaluate(enforce, cluster, PodLike::of(pod));
         if violations.is_empty() {
             continue;
         }

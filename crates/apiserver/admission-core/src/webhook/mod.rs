@@ -165,7 +165,7 @@ pub(crate) struct Mutating {
 
 impl Mutating {
     pub(crate) fn new(ctx: &Context, attributes: &Attributes<'_>) -> Self {
-        if is_exempt(attributes.kind) {
+        if is_exempt(attributes) {
             return Self::default();
         }
         Self { webhooks: ctx.views.mutating_webhooks.iter().cloned().collect(), ..Self::default() }
@@ -246,7 +246,7 @@ pub(crate) async fn validate(
     attributes: &Attributes<'_>,
     object: &Value,
 ) -> Result<(), Status> {
-    if is_exempt(attributes.kind) {
+    if is_exempt(attributes) {
         return Ok(());
     }
 

@@ -18,7 +18,7 @@ const CRD: &str = "CustomResourceDefinition";
 
 /// The served version, an earlier version of its group, and the kinds that have the same fields and
 /// protobuf numbers in both. CRDs are the exception: see [`upgrade`].
-const EARLIER: [(&str, &str, &[&str]); 12] = [
+const EARLIER: [(&str, &str, &[&str]); 13] = [
     ("admissionregistration.k8s.io/v1", "v1alpha1", POLICIES),
     ("admissionregistration.k8s.io/v1", "v1beta1", POLICIES),
     (
@@ -38,6 +38,7 @@ const EARLIER: [(&str, &str, &[&str]); 12] = [
         "v1beta2",
         &["DeviceClass", "ResourceClaim", "ResourceClaimTemplate", "ResourceSlice"],
     ),
+    ("resource.k8s.io/v1beta2", "v1alpha3", &["DeviceTaintRule"]),
     (
         "storage.k8s.io/v1",
         "v1beta1",

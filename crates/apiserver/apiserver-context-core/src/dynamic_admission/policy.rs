@@ -19,7 +19,7 @@ use crate::custom;
 use crate::dynamic_admission::expression::{Expression, Variables};
 use crate::dynamic_admission::match_conditions::{MatchCondition, MatchConditions};
 use crate::dynamic_admission::matching::{FailurePolicy, MatchResources};
-use crate::dynamic_admission::webhooks::is_exempt;
+use crate::dynamic_admission::webhooks::{is_admission_configuration, is_review};
 use crate::exchange::Exchange;
 
 /// The cost budget of a policy for one request and one parameter.
@@ -76,7 +76,8 @@ impl<R: Rules> Policies<R> {
     ) -> Vec<Invocation<R>> {
         let mut invocations = Vec::new();
         let ctx = exchange.context();
-        if self.bindings.is_empty() || is_exempt(attributes.kind) {
+        let is_exempt = is_admission_configuration(attributes.kind) || is_review(attributes.kind);
+        if self.bindings.is_empty() || is_exempt {
             return invocations;
         }
 

@@ -5,10 +5,11 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api_core::Kind;
+use knarr_api_core::{Feature, Kind};
 use knarr_json_core::Value;
 use serde::Deserialize;
 
+use crate::attributes::Attributes;
 use crate::dynamic_admission::match_conditions::MatchConditions;
 use crate::dynamic_admission::matching::{FailurePolicy, MatchResources};
 use crate::dynamic_admission::policy::ReinvocationPolicy;
@@ -69,8 +70,20 @@ fn default_timeout() -> u64 {
     10
 }
 
-/// Whether a resource is exempt from webhooks. Otherwise a webhook could block its own removal.
-pub fn is_exempt(kind: &Kind) -> bool {
+/// Whether no webhook is called for a request.
+pub fn is_exempt(attributes: &Attributes<'_>) -> bool {
+    let skips_reviews = attributes.features.has(Feature::ExcludeAdmissionWebhookVirtualResources);
+    is_admission_configuration(attributes.kind) || skips_reviews && is_review(attributes.kind)
+}
+
+/// Whether a kind is a token or access review. A refusal of those would break other components'
+/// authentication and authorization.
+pub(crate) fn is_review(kind: &Kind) -> bool {
+    !kind.custom && matches!(kind.group.as_str(), "authentication.k8s.io" | "authorization.k8s.io")
+}
+
+/// Whether a kind configures webhooks or policies, which must not block their own removal.
+pub(crate) fn is_admission_configuration(kind: &Kind) -> bool {
     const EXEMPT: [&str; 6] = [
         "ValidatingWebhookConfiguration",
         "MutatingWebhookConfiguration",

@@ -22,7 +22,7 @@ pub(super) struct Reader<'a> {
     user: &'a User,
     /// The key of the object that the request names.
     named: String,
-    /// The served kinds by key prefix; built-in ones in their storage version.
+    /// The served kinds by key prefix; built-in ones in their storage version, if that is served.
     pub(super) kinds: BTreeMap<String, Arc<Kind>>,
     /// The results of [`Self::readable_from`], by collection or named key.
     decisions: BTreeMap<String, Result<Revision, Status>>,
@@ -31,11 +31,15 @@ pub(super) struct Reader<'a> {
 impl<'a> Reader<'a> {
     pub(super) fn new(exchange: &'a Exchange, user: &'a User, named: String) -> Self {
         let ctx = exchange.context();
-        let stored = ctx
-            .catalog()
-            .kinds()
-            .filter(|kind| convert::is_stored_version(kind, &kind.api_version()));
-        let kinds = stored.map(|kind| (kind.prefix(), kind.clone())).collect();
+        let mut kinds = BTreeMap::new();
+        for kind in ctx.catalog().kinds() {
+            let prefix = kind.prefix();
+            if convert::is_stored_version(kind, &kind.api_version()) || !kinds.contains_key(&prefix)
+            {
+                kinds.insert(prefix, kind.clone());
+            }
+        }
+
         Self { exchange, user, named, kinds, decisions: BTreeMap::new() }
     }
 

@@ -8,12 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use base64::Engine as _;
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::{Feature, Features, ObjectKey};
+use knarr_api_core::{Feature, Features, KubernetesVersion, ObjectKey};
 use knarr_apiserver_core::{
     Answer, Ask, Body, Call, ChangeBatch, ChangeQuery, Claims, Config, Context, Credential, Method,
     Moment, PastRange, PastRefusal, Question, Request, ResourceMetrics, Response, Snapshot, Step,
     Storage, Usage, User, Verdict, Views, WatchSpec, WatchStart, WebhookRequest, WebhookResponse,
-    bootstrap, choose_plugins,
+    bootstrap, choose_plugins, default_roles,
 };
 use knarr_audit_core::{Origin, Trail};
 use knarr_json_core::{Value, json};
@@ -263,6 +263,32 @@ impl Cluster {
         *features = features.with(Feature::of_gate(name).unwrap(), is_enabled);
     }
 
+    /// Restarts with another Kubernetes version, and the same objects and explicit settings.
+    pub fn set_version(&mut self, version: KubernetesVersion) {
+        let features = self.config.features.at(version);
+        Arc::make_mut(&mut self.config).features = features;
+        self.views = Arc::new(Views::with_features(Schema::enabled(features), features));
+
+        for wanted in default_roles::objects(features) {
+            self.reconcile(&wanted);
+        }
+    }
+
+    /// Creates or extends a bootstrap object, as a server does when it starts.
+    fn reconcile(&mut self, wanted: &Value) {
+        let name = wanted["metadata"]["name"].as_str().unwrap();
+        let path = format!("{}/{name}", self.collection(wanted));
+        if self.respond(&ScriptRequest::new(Method::Get, &path)).code == 404 {
+            return self.create(wanted);
+        }
+
+        if let Some(updated) = bootstrap::updated(&self.get(&path), wanted) {
+            let mut sent = ScriptRequest::new(Method::Put, &path);
+            sent.body = updated.to_string();
+            assert_eq!(self.respond(&sent).code, 200, "{path}");
+        }
+    }
+
     /// Allows `externalIPs` in these ranges, with Pods in 10.42.0.0/16 and a virtual IP 10.0.0.9.
     pub fn allow_external_ips(&mut self, ranges: &str) {
         Arc::make_mut(&mut self.config).external_ips = knarr_apiserver_core::ExternalIps {
@@ -288,19 +314,22 @@ impl Cluster {
         serde_json::from_slice(&response.bytes().unwrap()).unwrap()
     }
 
-    /// Creates an object as an administrator.
-    pub fn create(&mut self, object: &Value) {
+    /// The path of an object's collection.
+    fn collection(&self, object: &Value) -> String {
         let text_at = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or("");
         let api_version = text_at("/apiVersion");
         let namespace = text_at("/metadata/namespace");
         let plural = self.views.catalog.kind(api_version, text_at("/kind")).unwrap().plural.clone();
         let root = if api_version.contains('/') { "apis" } else { "api" };
-        let path = match namespace {
+        match namespace {
             "" => format!("/{root}/{api_version}/{plural}"),
             namespace => format!("/{root}/{api_version}/namespaces/{namespace}/{plural}"),
-        };
+        }
+    }
 
-        let mut sent = ScriptRequest::new(Method::Post, &path);
+    /// Creates an object as an administrator.
+    pub fn create(&mut self, object: &Value) {
+        let mut sent = ScriptRequest::new(Method::Post, &self.collection(object));
         sent.body = object.to_string();
         let response = self.call(sent.request(), &sent.body);
         assert_eq!(response.code, 201, "{}", String::from_utf8_lossy(&response.bytes().unwrap()));
