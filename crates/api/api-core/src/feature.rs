@@ -63,16 +63,12 @@ pub enum Feature {
 
     /// A device capacity's `validRange` needs a positive `step`, and amounts that fit 63 bits.
     CapacityRangeBounds,
-    /// The kubelet prefers `v1` of a DRA driver's health service to `v1alpha1`.
-    DraResourceHealthV1,
     /// An eviction that a PodDisruptionBudget's invalid state forbids has a cause in its error.
     EvictionForbiddenCauses,
     /// An image volume needs a `reference` in Pod templates too.
     ImageVolumeReferenceRequired,
     /// A Node has the field `runningInUserNamespace`.
     NodeUserNamespaceStatus,
-    /// An `OnDelete` StatefulSet advances `currentRevision` once all its Pods are updated.
-    OnDeleteCurrentRevision,
     /// A node may request a Pod certificate only from a signer in the Pod's volumes.
     PodCertificateSignerRestriction,
     /// `metrics.k8s.io` is also served as `v1`.
@@ -118,11 +114,9 @@ impl Feature {
     /// The features without a gate, each with the first version that has it.
     pub(crate) const UNGATED: &[(Self, KubernetesVersion)] = &[
         (Self::CapacityRangeBounds, V1_37),
-        (Self::DraResourceHealthV1, V1_37),
         (Self::EvictionForbiddenCauses, V1_37),
         (Self::ImageVolumeReferenceRequired, V1_37),
         (Self::NodeUserNamespaceStatus, V1_37),
-        (Self::OnDeleteCurrentRevision, V1_37),
         (Self::PodCertificateSignerRestriction, V1_37),
         (Self::ResourceMetricsV1, V1_37),
         (Self::SafeTcpSendSysctls, V1_37),
