@@ -9,7 +9,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api_core::ObjectKey;
+use knarr_api_core::{Features, ObjectKey};
 
 use crate::extender::Extender;
 use crate::listers::Listers;
@@ -65,6 +65,7 @@ struct Slot {
 pub(crate) struct Cache {
     pub(crate) profiles: Profiles,
     pub(crate) extenders: Vec<Extender>,
+    pub(crate) features: Features,
     pub(crate) resources: ResourceNames,
     strings: Interner,
     slots: Vec<Slot>,

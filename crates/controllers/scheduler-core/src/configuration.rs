@@ -6,6 +6,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_api_core::Features;
 use knarr_json_core::Value;
 use serde::{Deserialize, Deserializer};
 
@@ -21,6 +22,8 @@ pub struct Configuration {
     /// The scheduler extenders.
     pub extenders: Vec<Extender>,
     pub(crate) backoff: Backoff,
+    /// The features at the cluster's version. The file does not set them.
+    pub features: Features,
 }
 
 /// The back-off between scheduling attempts, in seconds. It doubles after each.
@@ -81,7 +84,7 @@ impl Configuration {
             }
         }
 
-        Ok(Self { profiles, extenders, backoff: backoff(tree)? })
+        Ok(Self { profiles, extenders, backoff: backoff(tree)?, features: Features::default() })
     }
 }
 

@@ -185,10 +185,11 @@ pub(crate) fn seconds(at: Timestamp) -> String {
 impl Scheduler {
     /// A scheduler for a configuration's profiles. The seed breaks ties between nodes.
     pub fn new(configuration: Configuration, seed: u64) -> Self {
-        let Configuration { profiles, extenders, backoff } = configuration;
+        let Configuration { profiles, extenders, backoff, features } = configuration;
         let mut cache = Cache::default();
         let mut queue = SchedulingQueue::default();
         cache.extenders = extenders;
+        cache.features = features;
         queue.backoffs = backoff;
         if !profiles.is_empty() {
             cache.profiles = Profiles::new(profiles, &mut cache.resources);
