@@ -6,6 +6,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_api_core::Features;
 use knarr_json_core::Value;
 
 use crate::allocated::AllocatedState;
@@ -16,6 +17,7 @@ use crate::pool::{Pool, PoolState, gather_pools};
 use crate::result::allocation;
 use crate::search::{Search, Steps};
 use crate::slices::ResourceSlices;
+use crate::taint_rule::DeviceTaintRules;
 use crate::{MAX_RESULTS, capacity};
 
 /// DeviceClasses by their names.
@@ -49,6 +51,10 @@ pub struct Allocator<'a> {
     pub allocated: &'a AllocatedState,
     /// The DeviceClasses.
     pub classes: &'a Classes,
+    /// The taints that devices have besides those in their slices.
+    pub taint_rules: &'a DeviceTaintRules,
+    /// The cluster's features.
+    pub features: Features,
 }
 
 /// A device that may be chosen.
@@ -203,7 +209,12 @@ impl<'a> Allocator<'a> {
                     let consumed: Vec<_> =
                         self.allocated.consumed(&device.id).into_iter().collect();
                     if is_selectable(claim, data, &candidate, node, steps)?
-                        && capacity::fits(data.request.capacities(), device, &consumed)
+                        && capacity::fits(
+                            data.request.capacities(),
+                            device,
+                            &consumed,
+                            self.features,
+                        )
                     {
                         candidates.push(candidate);
                     }

@@ -3,7 +3,7 @@
 //! Drivers publish devices in ResourceSlices, and claims request them through DeviceClasses and CEL
 //! selectors. The API server validates selectors with [`Selector::check`]; the scheduler maintains
 //! [`ResourceSlices`] and [`AllocatedState`] and runs an [`Allocator`]. Follows upstream's
-//! `dynamic-resource-allocation` module and its error messages, with the default features of v1.36.
+//! `dynamic-resource-allocation` module and its error messages.
 #![no_std]
 
 extern crate alloc;
@@ -22,6 +22,7 @@ mod result;
 mod search;
 mod selector;
 mod slices;
+mod taint_rule;
 
 pub use allocated::AllocatedState;
 pub use allocator::{AllocationError, Allocator, Classes};
@@ -41,6 +42,7 @@ pub use pod::{
 };
 pub use selector::{CheckError, Selector};
 pub use slices::ResourceSlices;
+pub use taint_rule::{DeviceTaintRule, DeviceTaintRules, DeviceTaintSelector};
 
 /// Keeps a claim while devices are allocated to it.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";

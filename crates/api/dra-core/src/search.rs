@@ -12,7 +12,8 @@ use crate::allocated::Capacities;
 use crate::allocator::{
     AllocationError, Allocator, Candidate, ClaimData, RequestData, is_selectable,
 };
-use crate::device::{DeviceId, Node};
+use crate::claim::Request;
+use crate::device::{Device, DeviceId, Node};
 use crate::pool::{Pool, consumption};
 use crate::{MAX_RESULTS, capacity};
 
@@ -310,6 +311,18 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         of_device.filter_map(|chosen| chosen.consumed.as_ref()).collect()
     }
 
+    /// Whether a device has a taint that keeps a request from it, in its slice or from a rule.
+    fn is_tainted(&self, device: &Device, request: &Request) -> bool {
+        let id = &device.id;
+        let rules = self.allocator.taint_rules.values();
+        let rules = rules.filter(|rule| rule.selects(&id.pool.driver, &id.pool.pool, &id.device));
+
+        let mut taints = device.fields.taints.iter().chain(rules.map(|rule| rule.taint()));
+        taints.any(|taint| {
+            taint.forbids() && !request.tolerations.iter().any(|it| it.tolerates(taint))
+        })
+    }
+
     /// Chooses a device if it is available.
     ///
     /// # Errors
@@ -322,16 +335,14 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         let device = candidate.device;
         let request = self.request(position).request;
         let fields = &device.fields;
-        let is_tainted = fields.taints.iter().any(|taint| {
-            taint.forbids() && !request.tolerations.iter().any(|it| it.tolerates(taint))
-        });
+        let features = self.allocator.features;
 
         let mut shares = self.shares(&device.id);
         shares.extend(self.allocator.allocated.consumed(&device.id));
         let is_shareable = fields.allow_multiple_allocations;
         let is_already_shared = is_shareable && !shares.is_empty();
-        let fits = capacity::fits(request.capacities(), device, &shares);
-        if is_tainted || !fits || !self.is_free(position, &candidate) {
+        let fits = capacity::fits(request.capacities(), device, &shares, features);
+        if !fits || !self.is_free(position, &candidate) || self.is_tainted(device, request) {
             return Ok(false);
         }
 
@@ -353,7 +364,8 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
             };
         }
 
-        let consumed = is_shareable.then(|| capacity::consumed(request.capacities(), device));
+        let consumed =
+            is_shareable.then(|| capacity::consumed(request.capacities(), device, features));
         if !is_shareable {
             self.taken.entry(&device.id).or_default().insert(position.claim);
         }

@@ -5,7 +5,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::{ClientError, ObjectKey, Reason, Resource};
+use knarr_api_core::{ClientError, ObjectKey, OptionalResource, Reason, Resource};
 use knarr_json_core::Value;
 
 use crate::engine::{Outcome, WorkItem};
@@ -35,9 +35,31 @@ pub enum Verdict {
     Unknown,
 }
 
+/// Whether API servers may differ in serving a resource, by their version or their flags.
+pub fn is_optional(resource: Resource) -> bool {
+    OptionalResource::all().iter().any(|optional| optional.resource == resource)
+}
+
+/// Whether a 404 says that this server lacks an optional resource. The object may still exist.
+fn is_unserved(resource: Resource, error: &ClientError) -> bool {
+    let ClientError::Refused(status) = error else { return false };
+
+    let names_object = status.details.as_ref().is_some_and(|details| details["name"].is_string());
+    status.code == 404 && !names_object && is_optional(resource)
+}
+
+/// Whether a failed query shows that there is nothing to read.
+fn is_absent(ask: &Ask, error: &ClientError) -> bool {
+    let is_unknown = matches!(ask, Ask::Get { resource, .. } if is_unserved(*resource, error));
+    error.is(Reason::NotFound) && !is_unknown
+}
+
 /// Judges a failed write.
 pub fn classify_failure(write: &Write, error: &ClientError) -> Verdict {
     let ClientError::Refused(status) = error else { return Verdict::Unknown };
+    if is_unserved(write.resource(), error) {
+        return Verdict::Refused;
+    }
 
     if let Write::Delete { options, .. } = write {
         // A conflict means that the object was replaced, unless the precondition was a
@@ -124,7 +146,7 @@ impl Execution {
             results.push(match answer {
                 Ok(answer) => ask.read(answer),
                 Err(ClientError::Refused(status)) if ask.expects_errors() => status.to_json(),
-                Err(error) if error.is(Reason::NotFound) => Value::Null,
+                Err(error) if is_absent(ask, &error) => Value::Null,
                 Err(ClientError::Refused(status)) if self.job.plan.reports_query_errors => {
                     status.to_json()
                 }

@@ -13,6 +13,7 @@ mod extenders;
 mod leader_election;
 mod metrics;
 mod scheduler;
+mod taint_rules;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use knarr_client::Client;
 use knarr_informer::{Recorder, Restart, Scope, now, reflect};
 use knarr_pki::Signer;
 use knarr_reconcile_core::{
-    Change, Config, Controller, DEFINITIONS, Engine, Guard, Outcome, WorkItem,
+    Change, Config, Controller, DEFINITIONS, Engine, Guard, Outcome, WorkItem, is_optional,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -227,8 +228,10 @@ impl Reflectors {
             let send = self.send.clone();
             self.by_resource.entry(resource).or_insert_with(|| {
                 let restart = Arc::<Restart>::default();
+                // No controller waits for a resource that the API server has stopped serving.
+                let scope = Scope { is_custom: is_optional(resource), ..Scope::all(resource) };
                 let mut task = JoinSet::new();
-                task.spawn(reflect(client, Scope::all(resource), restart.clone(), send));
+                task.spawn(reflect(client, scope, restart.clone(), send));
                 (restart, task)
             });
         }

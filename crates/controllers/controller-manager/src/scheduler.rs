@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_api_core::IoError;
-use knarr_api_core::{Reason, Resource};
+use knarr_api_core::{Features, Reason, Resource};
 use knarr_client::{Client, ClientError, PatchType};
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{Change, EventSource};
@@ -23,6 +23,7 @@ use tracing::{debug, error, warn};
 
 use crate::extenders::Extenders;
 use crate::metrics::{Figures, Gauges, declare_attempts, record_incoming_pods, record_intervals};
+use crate::taint_rules::reflect_taint_rules;
 use crate::{MAX_ITEMS, drained, now, seed, sleep_until};
 use knarr_informer::Recorder;
 use knarr_informer::{Restart, Scope, reflect};
@@ -60,15 +61,22 @@ pub async fn run_scheduler(
     let (recorder, recording) = Recorder::start();
     let extenders = Extenders::new(&configuration.extenders);
     declare_attempts();
+    if configuration.has_ineffective_shape() {
+        warn!("the shape of VolumeBinding has no effect; enable the gate StorageCapacityScoring");
+    }
 
     while !*drain.borrow() {
         let (send, items) = mpsc::channel(MAX_ITEMS);
         let mut helpers = JoinSet::new();
-        for kind in Kind::ALL {
+        for kind in Kind::watched(configuration.features) {
             let client = client.clone();
             let send = send.clone();
-            let scope = Scope::all(kind.resource());
-            helpers.spawn(reflect(client, scope, Arc::<Restart>::default(), send));
+            if kind == Kind::DeviceTaintRule {
+                helpers.spawn(reflect_taint_rules(client, send));
+            } else {
+                let scope = Scope::all(kind.resource());
+                helpers.spawn(reflect(client, scope, Arc::<Restart>::default(), send));
+            }
         }
 
         let recorder = recorder.clone();
@@ -296,8 +304,10 @@ fn handle_answer(scheduler: &mut Scheduler, answer: Answer) {
 }
 
 fn take_item(scheduler: &mut Scheduler, resource: Resource, change: &Change) {
-    let mut kinds = Kind::ALL.into_iter();
-    let kind = kinds.find(|kind| kind.resource() == resource).expect("only these are watched");
+    let mut kinds = Kind::watched(Features::ALL);
+    let kind = kinds.find(|kind| kind.resource().plural == resource.plural);
+    let kind = kind.expect("only these are watched");
+
     match change {
         Change::Restarted(_) => scheduler.handle_restarted(kind),
         Change::Synced(_) => scheduler.handle_synced(kind),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_api_core::{ObjectKey, Resource};
+use knarr_api_core::{Features, KubernetesVersion, ObjectKey, Resource};
 use knarr_client::Client;
 use knarr_controller_manager::{Figures, Gauges, run_scheduler};
 use knarr_json_core::{Value, json};
@@ -104,6 +104,19 @@ async fn pods_are_scheduled_and_a_restarted_scheduler_counts_them() {
     second.until(150, 10).await;
     assert_eq!(placed(&client).await, (vec![100, 100, 100], 10));
     second.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scheduler_does_not_wait_for_taint_rules_that_are_not_served() {
+    let client = cluster().await;
+    create_nodes(&client).await;
+    create_pods(&client, 0..1).await;
+
+    let mut configuration = Configuration::default();
+    configuration.features = Features::of(KubernetesVersion::V1_37);
+    let running = start(&client, configuration);
+    running.until(1, 0).await;
+    running.stop().await;
 }
 
 /// An extender that allows only the last node of each request. It serves one request per

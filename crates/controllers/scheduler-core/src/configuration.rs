@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::Features;
+use knarr_api_core::{Feature, Features};
 use knarr_json_core::Value;
 use serde::{Deserialize, Deserializer};
 
@@ -85,6 +85,12 @@ impl Configuration {
         }
 
         Ok(Self { profiles, extenders, backoff: backoff(tree)?, features: Features::default() })
+    }
+
+    /// Whether a profile sets VolumeBinding's `shape` although its feature gate is disabled.
+    pub fn has_ineffective_shape(&self) -> bool {
+        !self.features.has(Feature::StorageCapacityScoring)
+            && self.profiles.iter().any(|profile| profile.storage_shape.is_some())
     }
 }
 

@@ -1,6 +1,6 @@
 //! The CSI objects that the scheduler reads: attach limits, attachments and storage capacity.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -12,6 +12,8 @@ use serde::Deserialize;
 #[derive(Deserialize)]
 #[serde(from = "NodeObject")]
 pub(crate) struct CsiNode {
+    /// The drivers that are registered on the node.
+    pub(crate) drivers: BTreeSet<String>,
     /// The node's volume limit for each driver.
     pub(crate) volume_limits: BTreeMap<String, usize>,
 }
@@ -21,6 +23,8 @@ pub(crate) struct CsiNode {
 pub(crate) struct CsiDriver {
     /// Whether the driver publishes CSIStorageCapacity objects.
     pub(crate) storage_capacity: bool,
+    /// Whether Pods with its volumes avoid nodes where it is not registered.
+    pub(crate) prevents_scheduling_if_missing: bool,
 }
 
 /// The capacity for volumes of one class in a topology segment.
@@ -47,6 +51,12 @@ impl CsiStorageCapacity {
         self.storage_class_name == class
             && most.is_some_and(|most| most.value() >= size)
             && nodes.is_some_and(|nodes| nodes.matches_with(label))
+    }
+
+    /// The free bytes. A driver may report only the size of its largest volume.
+    pub(crate) fn available(&self) -> Option<i64> {
+        let available = self.capacity.as_ref().or(self.maximum_volume_size.as_ref())?;
+        Some(available.parse::<Quantity>().ok()?.value())
     }
 }
 
@@ -131,9 +141,11 @@ struct VolumeNodeResources {
 
 impl From<NodeObject> for CsiNode {
     fn from(object: NodeObject) -> Self {
-        let drivers = object.spec.drivers.into_iter().flatten();
-        let limits = drivers.filter_map(|driver| Some((driver.name, driver.allocatable?.count?)));
-        Self { volume_limits: limits.collect() }
+        let drivers = object.spec.drivers.unwrap_or_default();
+        let names = drivers.iter().map(|driver| driver.name.clone()).collect();
+
+        let limit = |driver: NodeDriver| Some((driver.name, driver.allocatable?.count?));
+        Self { drivers: names, volume_limits: drivers.into_iter().filter_map(limit).collect() }
     }
 }
 
@@ -146,10 +158,14 @@ struct DriverObject {
 #[serde(rename_all = "camelCase")]
 struct DriverSpec {
     storage_capacity: Option<bool>,
+    prevent_pod_scheduling_if_missing: Option<bool>,
 }
 
 impl From<DriverObject> for CsiDriver {
-    fn from(object: DriverObject) -> Self {
-        Self { storage_capacity: object.spec.storage_capacity == Some(true) }
+    fn from(DriverObject { spec }: DriverObject) -> Self {
+        Self {
+            storage_capacity: spec.storage_capacity == Some(true),
+            prevents_scheduling_if_missing: spec.prevent_pod_scheduling_if_missing == Some(true),
+        }
     }
 }

@@ -11,10 +11,10 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::{ClientError, ObjectKey, Reason};
+use knarr_api_core::{ClientError, Features, ObjectKey, Reason};
 use knarr_dra_core::{
-    AllocatedState, Allocation, Allocator, Classes, FINALIZER, ResourceClaim, ResourceSlices,
-    class_of_resource, is_extended_resource,
+    AllocatedState, Allocation, Allocator, Classes, DeviceTaintRules, FINALIZER, ResourceClaim,
+    ResourceSlices, class_of_resource, is_extended_resource,
 };
 use knarr_json_core::{Value, json};
 
@@ -89,7 +89,9 @@ pub(crate) fn has_finalizer(claim: &ResourceClaim) -> bool {
 
 #[derive(Default)]
 pub(crate) struct DraManager {
+    pub(crate) features: Features,
     slices: ResourceSlices,
+    taint_rules: DeviceTaintRules,
     pub(crate) classes: Classes,
     pub(crate) claims: BTreeMap<ObjectKey, ResourceClaim>,
     pending: BTreeMap<ObjectKey, PendingAllocation>,
@@ -111,6 +113,9 @@ impl DraManager {
             Kind::ResourceSlice => self.slices.insert(parse(bytes)?),
             Kind::DeviceClass => {
                 self.classes.insert((*key.name).into(), parse(bytes)?);
+            }
+            Kind::DeviceTaintRule => {
+                self.taint_rules.insert((*key.name).into(), parse(bytes)?);
             }
             _ => {
                 // Objects from a watch in the server's process have no resourceVersion.
@@ -145,6 +150,7 @@ impl DraManager {
         match kind {
             Kind::ResourceSlice => self.slices.remove(&key.name),
             Kind::DeviceClass => drop(self.classes.remove(&*key.name)),
+            Kind::DeviceTaintRule => drop(self.taint_rules.remove(&*key.name)),
             _ => {
                 self.abandon(key);
                 let old = self.claims.remove(key);
@@ -158,6 +164,7 @@ impl DraManager {
         match kind {
             Kind::ResourceSlice => self.slices.names().map(cluster).collect(),
             Kind::DeviceClass => self.classes.keys().map(|name| cluster(name)).collect(),
+            Kind::DeviceTaintRule => self.taint_rules.keys().map(|name| cluster(name)).collect(),
             _ => self.claims.keys().cloned().collect(),
         }
     }
@@ -248,6 +255,12 @@ impl DraManager {
     }
 
     pub(crate) fn allocator(&self) -> Allocator<'_> {
-        Allocator { slices: &self.slices, allocated: &self.allocated, classes: &self.classes }
+        Allocator {
+            slices: &self.slices,
+            allocated: &self.allocated,
+            classes: &self.classes,
+            taint_rules: &self.taint_rules,
+            features: self.features,
+        }
     }
 }

@@ -124,7 +124,7 @@ pub(crate) enum ClusterEvent<'a> {
     /// The named claim has changed; `None` means any PersistentVolume or StorageClass.
     VolumeUpdate(Option<&'a str>),
     VolumeAttachmentDelete,
-    /// A ResourceSlice or a DeviceClass has changed.
+    /// A ResourceSlice, a DeviceClass or a DeviceTaintRule has changed.
     DeviceUpdate,
     /// A ResourceClaim has changed, and may have freed devices.
     ResourceClaimUpdate {

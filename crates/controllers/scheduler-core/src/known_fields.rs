@@ -22,7 +22,7 @@ const ARGS: [(&str, &str); 8] = [
     ("NodeResourcesBalancedAllocation", "resources"),
     ("NodeResourcesFit", "scoringStrategy ignoredResources ignoredResourceGroups"),
     ("PodTopologySpread", "defaultConstraints defaultingType"),
-    ("VolumeBinding", "bindTimeoutSeconds"),
+    ("VolumeBinding", "bindTimeoutSeconds shape"),
 ];
 const MAX_ERRORS: usize = 100;
 

@@ -5,7 +5,7 @@
 //! Pods, the scheduling `queue`, the `algorithm` (filter and score), and the table of `plugins`.
 //!
 //! The caller must:
-//! - watch each [`Kind`] and pass every event in order to [`Scheduler::handle_put`] or
+//! - watch [`Kind::watched`] and pass every event in order to [`Scheduler::handle_put`] or
 //!   [`Scheduler::handle_deleted`], with [`Scheduler::handle_restarted`] before and
 //!   [`Scheduler::handle_synced`] after a relist;
 //! - execute each [`Action`] from [`Scheduler::poll`] and report its result;

@@ -4,7 +4,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api_core::{LabelSelector, ObjectKey, Resource};
+use knarr_api_core::{Feature, Features, LabelSelector, ObjectKey, Resource};
 use knarr_json_core::Value;
 use knarr_pod_api_core::storage::{PersistentVolume, PersistentVolumeClaim, StorageClass};
 use serde::Deserialize;
@@ -37,10 +37,11 @@ pub enum Kind {
     ResourceClaim,
     ResourceSlice,
     DeviceClass,
+    DeviceTaintRule,
 }
 
 impl Kind {
-    /// All kinds, in discriminant order.
+    /// The kinds that every cluster serves, in discriminant order.
     pub const ALL: [Self; 18] = [
         Self::Pod,
         Self::Node,
@@ -62,7 +63,13 @@ impl Kind {
         Self::DeviceClass,
     ];
 
-    /// The resource to watch.
+    /// The kinds that a scheduler with these features waits for.
+    pub fn watched(features: Features) -> impl DoubleEndedIterator<Item = Self> {
+        let rules = features.has(Feature::DraDeviceTaintRules).then_some(Self::DeviceTaintRule);
+        Self::ALL.into_iter().chain(rules)
+    }
+
+    /// The resource to watch. DeviceTaintRules may be served in another version, or not at all.
     pub const fn resource(self) -> Resource {
         match self {
             Self::Pod => Resource::new("v1", "pods"),
@@ -83,6 +90,7 @@ impl Kind {
             Self::ResourceClaim => Resource::new("resource.k8s.io/v1", "resourceclaims"),
             Self::ResourceSlice => Resource::new("resource.k8s.io/v1", "resourceslices"),
             Self::DeviceClass => Resource::new("resource.k8s.io/v1", "deviceclasses"),
+            Self::DeviceTaintRule => Resource::new("resource.k8s.io/v1", "devicetaintrules"),
         }
     }
 }
@@ -161,7 +169,10 @@ impl Listers {
             Kind::CSIDriver => drop(self.csi_drivers.insert(name(), parse(bytes)?)),
             Kind::CSIStorageCapacity => drop(self.capacities.insert(key.clone(), parse(bytes)?)),
             Kind::VolumeAttachment => self.attachments.put(name(), parse(bytes)?),
-            Kind::ResourceClaim | Kind::ResourceSlice | Kind::DeviceClass => {
+            Kind::ResourceClaim
+            | Kind::ResourceSlice
+            | Kind::DeviceClass
+            | Kind::DeviceTaintRule => {
                 self.devices.put(kind, &key, bytes, revision)?;
             }
             Kind::Namespace => {
@@ -198,7 +209,10 @@ impl Listers {
             Kind::CSIDriver => drop(self.csi_drivers.remove(&key.name)),
             Kind::CSIStorageCapacity => drop(self.capacities.remove(key)),
             Kind::VolumeAttachment => self.attachments.remove(&key.name),
-            Kind::ResourceClaim | Kind::ResourceSlice | Kind::DeviceClass => {
+            Kind::ResourceClaim
+            | Kind::ResourceSlice
+            | Kind::DeviceClass
+            | Kind::DeviceTaintRule => {
                 self.devices.remove(kind, key);
             }
             _ => drop(self.selectors.remove(&(kind, key.clone()))),
@@ -216,9 +230,10 @@ impl Listers {
             Kind::CSIDriver => self.csi_drivers.keys().map(cluster_scoped).collect(),
             Kind::CSIStorageCapacity => self.capacities.keys().cloned().collect(),
             Kind::VolumeAttachment => self.attachments.names().map(cluster_scoped).collect(),
-            Kind::ResourceClaim | Kind::ResourceSlice | Kind::DeviceClass => {
-                self.devices.keys(kind)
-            }
+            Kind::ResourceClaim
+            | Kind::ResourceSlice
+            | Kind::DeviceClass
+            | Kind::DeviceTaintRule => self.devices.keys(kind),
             Kind::PodDisruptionBudget => self.budgets.keys().cloned().collect(),
             _ => {
                 let keys = self.selectors.keys().filter(|(of, _)| *of == kind);

@@ -210,7 +210,9 @@ impl Scheduler {
                 return self.cache.note_change();
             }
             Kind::VolumeAttachment => ClusterEvent::VolumeAttachmentDelete,
-            Kind::ResourceSlice | Kind::DeviceClass => ClusterEvent::DeviceUpdate,
+            Kind::ResourceSlice | Kind::DeviceClass | Kind::DeviceTaintRule => {
+                ClusterEvent::DeviceUpdate
+            }
             Kind::ResourceClaim => {
                 let has_freed = self.cache.listers.devices.take_freed();
                 ClusterEvent::ResourceClaimUpdate { claim: &key.name, has_freed }

@@ -90,6 +90,8 @@ pub struct Profile {
     pub(crate) candidates: [usize; 2],
     /// The timeout for binding volumes, in seconds.
     pub(crate) bind_timeout: i64,
+    /// VolumeBinding's `shape`, as points of utilization and score; `None` for the default.
+    pub(crate) storage_shape: Option<Vec<(i64, i64)>>,
     /// The timeout for binding devices, in seconds.
     pub(crate) device_timeout: i64,
     /// The budget of device allocation steps for one Pod, across all nodes.
@@ -118,6 +120,7 @@ impl Profile {
             ignores_preferences_of_others: false,
             candidates: [10, 100],
             bind_timeout: 600,
+            storage_shape: None,
             device_timeout: 600,
             device_steps: DEVICE_STEPS,
         }
@@ -219,12 +222,28 @@ impl Profile {
                 }
                 Ok(())
             }
-            "VolumeBinding" => {
-                self.bind_timeout = args["bindTimeoutSeconds"].as_i64().unwrap_or(600);
-                Ok(())
-            }
+            "VolumeBinding" => self.configure_volume_binding(args, path),
             _ => Err(format!("{path}: the plugin {name:?} takes no arguments")),
         }
+    }
+
+    fn configure_volume_binding(&mut self, args: &Value, path: &str) -> Result<(), String> {
+        self.bind_timeout = args["bindTimeoutSeconds"].as_i64().unwrap_or(600);
+
+        let points = &args["shape"];
+        if points.is_null() || points.as_array().is_some_and(Vec::is_empty) {
+            return Ok(());
+        }
+
+        let shape = read_shape(points, path)?;
+        let is_in_range = |(utilization, score): &(i64, i64)| {
+            (0..=100).contains(utilization) && (0..=MAX_NODE_SCORE).contains(score)
+        };
+        if !shape.iter().all(is_in_range) {
+            return Err(format!("{path}.shape: utilization must be 0 to 100, and score 0 to 10"));
+        }
+        self.storage_shape = Some(shape);
+        Ok(())
     }
 
     fn configure_spread(&mut self, args: &Value, path: &str) -> Result<(), String> {
@@ -256,22 +275,8 @@ impl Profile {
             None | Some("LeastAllocated") => ScoringStrategy::LeastAllocated,
             Some("MostAllocated") => ScoringStrategy::MostAllocated,
             Some("RequestedToCapacityRatio") => {
-                let points = strategy["requestedToCapacityRatio"]["shape"].as_array();
-                let mut shape = Vec::new();
-                for point in points.into_iter().flatten() {
-                    let utilization = point["utilization"].as_i64().unwrap_or(0);
-                    // The configured scores range from 0 to 10.
-                    let score = point["score"].as_i64().unwrap_or(0) * MAX_NODE_SCORE / 10;
-                    shape.push((utilization, score));
-                }
-
-                let is_increasing = shape.is_sorted_by(|(previous, _), (next, _)| previous < next);
-                if shape.is_empty() || !is_increasing {
-                    return Err(format!(
-                        "{path}: the shape needs points with increasing utilization"
-                    ));
-                }
-                ScoringStrategy::RequestedToCapacityRatio(shape)
+                let points = &strategy["requestedToCapacityRatio"]["shape"];
+                ScoringStrategy::RequestedToCapacityRatio(read_shape(points, path)?)
             }
             Some(other) => return Err(format!("{path}: there is no type {other:?}")),
         };
@@ -317,6 +322,23 @@ impl Profile {
     pub(crate) fn balanced_resources(&self) -> &[ResourceId] {
         &self.balanced_ids
     }
+}
+
+/// Parses the points of a score function: utilization in percent, and score.
+fn read_shape(points: &Value, path: &str) -> Result<Vec<(i64, i64)>, String> {
+    let mut shape = Vec::new();
+    for point in points.as_array().into_iter().flatten() {
+        let utilization = point["utilization"].as_i64().unwrap_or(0);
+        // The configured scores range from 0 to 10.
+        let score = point["score"].as_i64().unwrap_or(0).saturating_mul(MAX_NODE_SCORE / 10);
+        shape.push((utilization, score));
+    }
+
+    let is_increasing = shape.is_sorted_by(|(previous, _), (next, _)| previous < next);
+    if shape.is_empty() || !is_increasing {
+        return Err(format!("{path}: the shape needs points with increasing utilization"));
+    }
+    Ok(shape)
 }
 
 /// Parses resource names with their weights.

@@ -153,8 +153,7 @@ pub struct Scheduler {
     /// Keyed by victim.
     evictions: BTreeMap<ObjectKey, Eviction>,
     pub(crate) actions: VecDeque<Action>,
-    /// Indexed by kind.
-    watches: [Progress; Kind::ALL.len()],
+    watches: BTreeMap<Kind, Progress>,
     attempts: Attempts,
     pub(crate) intervals: Vec<(Interval, Timestamp)>,
     interrupted: Option<Interrupted>,
@@ -190,6 +189,7 @@ impl Scheduler {
         let mut queue = SchedulingQueue::default();
         cache.extenders = extenders;
         cache.features = features;
+        cache.listers.devices.features = features;
         queue.backoffs = backoff;
         if !profiles.is_empty() {
             cache.profiles = Profiles::new(profiles, &mut cache.resources);
@@ -204,7 +204,7 @@ impl Scheduler {
             pre_bind_waits: BTreeMap::new(),
             evictions: BTreeMap::new(),
             actions: VecDeque::new(),
-            watches: Default::default(),
+            watches: Kind::watched(features).map(|kind| (kind, Progress::default())).collect(),
             attempts: Attempts::default(),
             intervals: Vec::new(),
             interrupted: None,
@@ -237,12 +237,12 @@ impl Scheduler {
             Kind::Node => self.cache.node_names().map(|name| ObjectKey::new("", &**name)).collect(),
             kind => self.cache.listers.keys(kind),
         };
-        self.watches[kind as usize] = Progress { synced: false, stale };
+        self.watches.insert(kind, Progress { synced: false, stale });
     }
 
     /// The relist is complete.
     pub fn handle_synced(&mut self, kind: Kind) {
-        let progress = &mut self.watches[kind as usize];
+        let progress = self.watches.entry(kind).or_default();
         progress.synced = true;
         for key in core::mem::take(&mut progress.stale) {
             self.remove(kind, &key);
@@ -261,19 +261,22 @@ impl Scheduler {
             }
         };
 
-        let stale = &mut self.watches[kind as usize].stale;
-        if !stale.is_empty()
-            && let Some(key) = key
-        {
-            stale.remove(&key);
+        if let Some(key) = key {
+            self.mark_seen(kind, &key);
         }
     }
 
     /// An object was deleted; its last version.
     pub fn handle_deleted(&mut self, kind: Kind, bytes: &[u8]) {
         if let Some(key) = key_of(bytes) {
-            self.watches[kind as usize].stale.remove(&key);
+            self.mark_seen(kind, &key);
             self.remove(kind, &key);
+        }
+    }
+
+    fn mark_seen(&mut self, kind: Kind, key: &ObjectKey) {
+        if let Some(progress) = self.watches.get_mut(&kind) {
+            progress.stale.remove(key);
         }
     }
 
@@ -498,7 +501,7 @@ impl Scheduler {
             if let Some(action) = self.actions.pop_front() {
                 return Some(action);
             }
-            if !self.watches.iter().all(|watch| watch.synced) {
+            if !self.watches.values().all(|watch| watch.synced) {
                 return None;
             }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use knarr_api_core::{ClientError, ObjectKey, Reason, Status};
+use knarr_api_core::{ClientError, Features, ObjectKey, Reason, Status};
 use knarr_json_core::Value;
 use knarr_scheduler_core::{
     Action, BindingOutcome, Configuration, ExtenderCall, Kind, PodRef, PreBindRequest, Verb,
@@ -28,6 +28,8 @@ enum Api {
 struct Script {
     cluster: Cluster,
     api: Api,
+    /// The features of the schedulers that `configure` starts.
+    features: Features,
     /// The extenders' responses by verb. A verb without one is unreachable.
     extenders: BTreeMap<String, Value>,
     log: String,
@@ -161,7 +163,7 @@ impl Script {
             ObjectKey::new(namespace, name)
         };
         let kind = |plural: &str| {
-            let mut kinds = Kind::ALL.into_iter();
+            let mut kinds = Kind::watched(Features::ALL);
             kinds.find(|kind| kind.resource().plural == plural).unwrap()
         };
 
@@ -184,8 +186,12 @@ impl Script {
             ["api", "refuses", why @ ..] => self.api = Api::Refuses(why.join(" ")),
             ["api", "carries", "out", "silently"] => self.api = Api::CarriesOutSilently,
             ["api", "loses"] => self.api = Api::Loses,
+            ["version", version] => {
+                self.features = Features::of(version.parse().unwrap());
+                self.restart(Configuration::default());
+            }
             ["configure"] => match Configuration::read(&documents(yaml)[0]) {
-                Ok(configuration) => self.cluster = Cluster::configured(configuration, 1),
+                Ok(configuration) => self.restart(configuration),
                 Err(why) => self.log += &format!("refused: {why}\n"),
             },
             ["watch", "of", plural, "lags"] => self.cluster.lagging = Some(kind(plural)),
@@ -196,6 +202,15 @@ impl Script {
         }
 
         self.settle();
+    }
+
+    /// Starts again with an empty cluster.
+    fn restart(&mut self, mut configuration: Configuration) {
+        configuration.features = self.features;
+        if configuration.has_ineffective_shape() {
+            self.log += "the shape has no effect\n";
+        }
+        self.cluster = Cluster::configured(configuration, 1);
     }
 
     fn show_incoming(&mut self) {
@@ -238,6 +253,7 @@ fn play(text: &str) -> String {
     let mut script = Script {
         cluster: Cluster::new(0),
         api: Api::Answers,
+        features: Features::default(),
         extenders: BTreeMap::new(),
         log: String::new(),
     };

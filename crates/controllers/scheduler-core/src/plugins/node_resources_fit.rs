@@ -123,7 +123,7 @@ impl ScoringStrategy {
 }
 
 /// Interpolates a piecewise linear function, which is constant beyond its ends.
-fn between(shape: &[(i64, i64)], at: i64) -> i64 {
+pub(super) fn between(shape: &[(i64, i64)], at: i64) -> i64 {
     let next = shape.iter().position(|(place, _)| at <= *place);
     match next {
         None => shape.last().map_or(0, |(_, height)| *height),

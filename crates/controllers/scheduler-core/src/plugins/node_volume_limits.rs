@@ -1,9 +1,11 @@
-//! NodeVolumeLimits: enforces each CSI driver's limit of attached volumes per node.
+//! NodeVolumeLimits: enforces each CSI driver's limit of attached volumes per node, and keeps Pods
+//! from nodes that lack a driver with `preventPodSchedulingIfMissing`.
 
 use alloc::collections::BTreeSet;
+use alloc::format;
 use alloc::string::{String, ToString};
 
-use knarr_api_core::ObjectKey;
+use knarr_api_core::{Feature, ObjectKey};
 
 use crate::framework::{ClusterEvent, CycleState, Plugin, QueueingHint, Status};
 use crate::listers::Listers;
@@ -28,10 +30,31 @@ fn volume(listers: &Listers, key: &ObjectKey) -> Option<(String, String)> {
     Some((class.provisioner.to_string(), key.to_string()))
 }
 
+/// A driver of the Pod's volumes that must be registered on the node, and is not.
+fn missing_driver(state: &CycleState<'_>, node: &NodeInfo) -> Option<String> {
+    let listers = &state.cache.listers;
+    let is_required = |name: &String| {
+        listers.csi_drivers.get(name).is_some_and(|driver| driver.prevents_scheduling_if_missing)
+    };
+    let csi_node = listers.csi_nodes.get(&*node.node.name);
+    let is_registered = |name: &String| csi_node.is_some_and(|node| node.drivers.contains(name));
+
+    let volumes = state.pod.claim_keys().filter_map(|key| volume(listers, &key));
+    let mut drivers = volumes.map(|(driver, _handle)| driver);
+    drivers.find(|driver| is_required(driver) && !is_registered(driver))
+}
+
 fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     if state.pod.claims.is_empty() {
         return Ok(());
     }
+    if state.cache.features.has(Feature::VolumeLimitScaling)
+        && let Some(driver) = missing_driver(state, node)
+    {
+        let message = format!("{driver} CSI driver is not installed on the node");
+        return Err(Status::unschedulable(message));
+    }
+
     let listers = &state.cache.listers;
     let limits = listers.csi_nodes.get(&*node.node.name).map(|node| &node.volume_limits);
     let Some(limits) = limits.filter(|limits| !limits.is_empty()) else { return Ok(()) };
@@ -64,6 +87,8 @@ fn count_of_driver(volumes: &BTreeSet<(String, String)>, wanted: &str) -> usize 
 fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
     QueueingHint::queue_if(match event {
         ClusterEvent::AssignedPodDelete(other) => !other.claims.is_empty(),
+        // The watch may show a CSINode before its Node.
+        ClusterEvent::NodeAdd(_) => true,
         ClusterEvent::VolumeAttachmentDelete => true,
         ClusterEvent::VolumeUpdate(claim) => {
             claim.is_none_or(|claim| pod.claims.iter().any(|name| name == claim))

@@ -5,12 +5,12 @@
 //! the listers ([`reserve`]).
 
 use alloc::borrow::Cow;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::ObjectKey;
+use knarr_api_core::{Feature, ObjectKey};
 use knarr_json_core::{Value, json};
 use knarr_pod_api_core::local_volumes::NODE_PATH;
 use knarr_pod_api_core::storage::{
@@ -18,10 +18,14 @@ use knarr_pod_api_core::storage::{
     PersistentVolumeClaim, SELECTED_NODE, StorageClass,
 };
 
+use crate::cache::NodeIndex;
 use crate::csi::CsiStorageCapacity;
-use crate::framework::{ClusterEvent, Code, CycleState, Plugin, QueueingHint, Status};
+use crate::framework::{
+    ClusterEvent, Code, CycleState, MAX_NODE_SCORE, Plugin, QueueingHint, Status,
+};
 use crate::listers::{Kind, Listers};
 use crate::node_info::{Node, NodeInfo};
+use crate::plugins::node_resources_fit::between;
 use crate::pod_info::PodInfo;
 use crate::pre_bind::{PreBindRequest, Progress};
 
@@ -29,6 +33,7 @@ pub(super) const PLUGIN: Plugin = Plugin {
     pre_filter: Some(|state| check(state).map(|()| None)),
     cluster_filter: Some(filter),
     skips: |state| state.pod.claims.is_empty(),
+    cluster_score: Some(score),
     queueing_hint,
     ..Plugin::new("VolumeBinding")
 };
@@ -38,6 +43,8 @@ const BIND_CONFLICT: &str = "node(s) didn't find available persistent volumes to
 const SOURCE_CONFLICT: &str = "node(s) didn't have the source volume of a clone";
 const NOT_ENOUGH_SPACE: &str = "node(s) did not have enough free storage";
 const NO_VOLUME: &str = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
+/// The default score by utilization in percent, which prefers nodes with the most room.
+const DEFAULT_SHAPE: [(i64, i64); 2] = [(0, MAX_NODE_SCORE), (100, 0)];
 
 /// A claim's binding state.
 enum Binding<'a> {
@@ -234,13 +241,86 @@ fn has_capacity(
             || node.local_volumes_available.is_none_or(|bytes| claim.terms.size <= bytes);
     }
 
+    !is_capacity_published(listers, (claim, class)) || capacity_for(listers, claim, node).is_some()
+}
+
+fn is_capacity_published(
+    listers: &Listers,
+    (claim, class): (&PersistentVolumeClaim, &StorageClass),
+) -> bool {
     let driver = listers.csi_drivers.get(&*class.provisioner);
-    let is_published = driver.is_some_and(|driver| driver.storage_capacity) && claim.terms.size > 0;
+    driver.is_some_and(|driver| driver.storage_capacity) && claim.terms.size > 0
+}
+
+/// The first CSIStorageCapacity with room for a claim's volume on a node.
+fn capacity_for<'a>(
+    listers: &'a Listers,
+    claim: &PersistentVolumeClaim,
+    node: &Node,
+) -> Option<&'a CsiStorageCapacity> {
     let class = claim.class.as_deref().unwrap_or_default();
-    let has_room = |capacity: &CsiStorageCapacity| {
-        capacity.has_room(class, claim.terms.size, |key| node.label(key))
+    let mut capacities = listers.capacities.values();
+    capacities.find(|capacity| capacity.has_room(class, claim.terms.size, |key| node.label(key)))
+}
+
+/// Scores nodes by the share of each class's capacity that the Pod's unbound claims would use.
+fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
+    if state.pod.claims.is_empty() || !state.cache.features.has(Feature::StorageCapacityScoring) {
+        return None;
+    }
+
+    let listers = &state.cache.listers;
+    let shape = state.profile().storage_shape.as_deref().unwrap_or(&DEFAULT_SHAPE);
+    let score_node = |index: &NodeIndex| {
+        let node = &*state.cache.node(*index).node;
+        let usages = usage_by_class(listers, &choose_volumes(listers, state.pod, node), node);
+
+        let sum: i64 = usages.values().map(|usage| between(shape, usage.percent())).sum();
+        let count = usages.len().max(1) as i64;
+        // Rounded, not truncated.
+        (2 * sum + count) / (2 * count)
     };
-    !is_published || listers.capacities.values().any(has_room)
+    Some(nodes.iter().map(score_node).collect())
+}
+
+/// The bytes that a Pod requests of one class, and those that a node offers for them.
+#[derive(Default)]
+struct ClassUsage {
+    requested: i128,
+    capacity: i128,
+}
+
+impl ClassUsage {
+    fn percent(&self) -> i64 {
+        let percent = (self.requested * 100).checked_div(self.capacity);
+        percent.map_or(100, |percent| percent.clamp(0, 100) as i64)
+    }
+}
+
+/// As upstream, volumes that are yet to be provisioned count only if no existing one was chosen.
+fn usage_by_class<'a>(
+    listers: &Listers,
+    choices: &[Choice<'a>],
+    node: &Node,
+) -> BTreeMap<&'a str, ClassUsage> {
+    let has_existing = choices.iter().any(|choice| choice.volume.is_some());
+    let mut usages = BTreeMap::<&'a str, ClassUsage>::new();
+
+    for choice in choices {
+        let claim: &'a PersistentVolumeClaim = choice.claim;
+        let capacity = match choice.volume {
+            Some((_, volume)) => Some(volume.terms.size),
+            None if has_existing || !is_capacity_published(listers, (claim, choice.class)) => None,
+            None => capacity_for(listers, claim, node).and_then(CsiStorageCapacity::available),
+        };
+        let Some(capacity) = capacity.map(i128::from) else { continue };
+
+        let usage = usages.entry(claim.class.as_deref().unwrap_or_default()).or_default();
+        usage.requested += i128::from(claim.terms.size);
+        // New volumes share the node's capacity, whereas each existing one brings its own.
+        usage.capacity = if has_existing { usage.capacity + capacity } else { capacity };
+    }
+    usages
 }
 
 /// The volume for a claim on a node: one that is pre-bound to it, or the smallest available one.

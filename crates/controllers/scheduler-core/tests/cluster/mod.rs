@@ -7,7 +7,7 @@ pub mod random;
 use std::collections::{BTreeMap, VecDeque};
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::{ClientError, ObjectKey, Reason, Status};
+use knarr_api_core::{ClientError, Features, ObjectKey, Reason, Status};
 use knarr_json_core::{Value, json};
 use knarr_scheduler_core::{Configuration, Kind, PodRef, PreBindRequest, Scheduler, Verb};
 
@@ -58,7 +58,7 @@ fn merge(tree: &mut Value, patch: &Value) {
 
 pub fn kind_of(tree: &Value) -> Kind {
     let named = |kind: &Kind| tree["kind"] == format!("{kind:?}");
-    Kind::ALL.into_iter().find(named).unwrap()
+    Kind::watched(Features::ALL).find(named).unwrap()
 }
 
 impl Cluster {
@@ -67,12 +67,13 @@ impl Cluster {
     }
 
     pub fn configured(configuration: Configuration, seed: u64) -> Self {
+        let kinds = Kind::watched(configuration.features);
         let mut scheduler = Scheduler::new(configuration, seed);
-        Kind::ALL.into_iter().for_each(|kind| scheduler.handle_synced(kind));
+        kinds.for_each(|kind| scheduler.handle_synced(kind));
         Self {
             scheduler,
             objects: BTreeMap::new(),
-            watches: Kind::ALL.map(|kind| (kind, VecDeque::new())).into(),
+            watches: BTreeMap::new(),
             lagging: None,
             now: "2026-01-01T00:00:00Z".parse().unwrap(),
             revision: 1,
@@ -150,7 +151,8 @@ impl Cluster {
     /// Delivers all pending events, Pods last so that the objects they refer to are known.
     pub fn deliver_all(&mut self) {
         let lagging = self.lagging;
-        while Kind::ALL.into_iter().rev().any(|kind| Some(kind) != lagging && self.deliver(kind)) {}
+        let kinds = || Kind::watched(Features::ALL).rev();
+        while kinds().any(|kind| Some(kind) != lagging && self.deliver(kind)) {}
     }
 
     /// Binds as the API server does, or says why not.
