@@ -61,6 +61,14 @@ pub enum Ask {
     /// A DELETE of a collection, or of an aggregated API's object, which need not be in the cache.
     /// An error is returned as its Status.
     Delete(String),
+    /// An empty patch, with which the API server stores an object again if its storage version or
+    /// its encryption is outdated. An error is returned as its Status.
+    Rewrite {
+        /// The target resource.
+        resource: Resource,
+        /// The object's namespace and name.
+        object: ObjectKey,
+    },
     /// A POST that the API server proxies and that changes no cluster state. An error is returned
     /// as its Status. It may be slow, and is repeated after a restart.
     Post {
@@ -128,6 +136,9 @@ impl Ask {
                     "propagationPolicy": "Background"});
                 ApiRequest::new(Method::Delete, path.clone(), Some(options))
             }
+            Self::Rewrite { resource, object } => {
+                ApiRequest::patch(*resource, object, "", PatchType::Merge, json!({}))
+            }
             Self::Post { path, body } => {
                 ApiRequest::new(Method::Post, path.clone(), Some(body.clone()))
             }
@@ -147,7 +158,7 @@ impl Ask {
 
     /// Whether an error is an ordinary answer to this query.
     pub fn expects_errors(&self) -> bool {
-        matches!(self, Self::Path(_) | Self::Delete(_) | Self::Post { .. })
+        matches!(self, Self::Path(_) | Self::Delete(_) | Self::Rewrite { .. } | Self::Post { .. })
     }
 
     /// Extracts the requested part of a successful response.
@@ -157,6 +168,7 @@ impl Ask {
             Self::Post { .. } | Self::Certificate { .. } => "",
             Self::Watched { .. } | Self::Any { .. } => "/items/0",
             Self::All { .. } => "/items",
+            Self::Rewrite { .. } => "/metadata/resourceVersion",
             Self::Access(_) => "/status",
             Self::Token { .. } => "/status/token",
         };

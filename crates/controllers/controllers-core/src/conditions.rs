@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_json_core::{Value, json};
-use knarr_reconcile_core::Ctx;
+use knarr_reconcile_core::{CachedObject, Ctx};
 
 use crate::api;
 use crate::fields::stamp;
@@ -15,6 +15,35 @@ pub(crate) fn find<'a>(conditions: &'a [Value], kind: &str) -> Option<&'a Value>
 
 pub(crate) fn remove(conditions: &mut Vec<Value>, kind: &str) {
     conditions.retain(|condition| api::Condition(condition).type_() != kind);
+}
+
+/// The conditions in an object's status.
+pub(crate) fn of(object: &CachedObject) -> Vec<Value> {
+    object.field(&["status", "conditions"]).as_array().cloned().unwrap_or_default()
+}
+
+pub(crate) fn is_true(conditions: &[Value], kind: &str) -> bool {
+    find(conditions, kind).is_some_and(|condition| api::Condition(condition).status() == "True")
+}
+
+/// Replaces the condition of the same type in place, or else appends it.
+pub(crate) fn replace(conditions: &mut Vec<Value>, condition: Value) {
+    match conditions.iter_mut().find(|old| old["type"] == condition["type"]) {
+        Some(old) => *old = condition,
+        None => conditions.push(condition),
+    }
+}
+
+/// A condition without `lastUpdateTime`, like `metav1.Condition`. Its last transition is now.
+pub(crate) fn standard(
+    ctx: &Ctx<'_>,
+    kind: &str,
+    status: &str,
+    reason: &str,
+    message: &str,
+) -> Value {
+    json!({"type": kind, "status": status, "lastTransitionTime": stamp(ctx), "reason": reason,
+        "message": message})
 }
 
 /// A condition whose last transition is now.

@@ -17,9 +17,9 @@ use knarr_reconcile_core::{
     Wake, Watch, Write, error_message,
 };
 
-use crate::api;
 use crate::facts::{BY_LABEL, selected};
 use crate::fields::{PODS, stamp};
+use crate::{api, soft_state};
 
 mod behavior;
 mod metrics;
@@ -58,11 +58,11 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let history = History::of(autoscaler);
     // The controller's own status write must not cause another sync.
     let seconds_left = history.looked + PERIOD - ctx.now.as_second();
-    if (1..=PERIOD).contains(&seconds_left) {
+    if (1..=PERIOD).contains(&seconds_left) && !has_new_spec(autoscaler, ctx) {
         return Plan::none().again_after(Duration::from_secs(seconds_left.unsigned_abs()));
     }
 
-    let rescale = ctx.soft_state.and_then(Rescale::decode);
+    let rescale = soft_state::read::<Rescale>(ctx);
     let unrecorded = rescale.filter(|rescale| rescale.is_missing_from(autoscaler, &history));
     let sync = AutoscalerSync {
         object: autoscaler,
@@ -75,6 +75,28 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     };
     // The period also limits the back-off after a query that times out.
     sync.run().again_after(Duration::from_secs(PERIOD.unsigned_abs()))
+}
+
+/// The generation to report as observed. An autoscaler from before the feature gate has none.
+fn generation(autoscaler: &CachedObject, ctx: &Ctx<'_>) -> Option<i64> {
+    if !ctx.config.features.has(Feature::HpaGeneration) {
+        return None;
+    }
+    autoscaler.field(&["metadata", "generation"]).as_i64().filter(|generation| *generation > 0)
+}
+
+fn has_new_spec(autoscaler: &CachedObject, ctx: &Ctx<'_>) -> bool {
+    let observed = || autoscaler.field(&["status", "observedGeneration"]).as_i64();
+    generation(autoscaler, ctx).is_some_and(|generation| observed() != Some(generation))
+}
+
+/// Sets or removes the `observedGeneration` of a status or a condition.
+fn observe(part: &mut Value, generation: Option<i64>) {
+    if let Some(generation) = generation {
+        part["observedGeneration"] = generation.into();
+    } else if let Some(fields) = part.as_object_mut() {
+        fields.remove("observedGeneration");
+    }
 }
 
 /// Why a sync ended without a replica count.
@@ -132,7 +154,7 @@ impl<'a> AutoscalerSync<'a> {
     }
 
     fn soft_state(&self) -> Option<Value> {
-        self.unrecorded.as_ref().map(Rescale::encode)
+        self.unrecorded.as_ref().map(soft_state::encode)
     }
 
     /// Scales the target if its size differs from the desired one.
@@ -486,10 +508,14 @@ impl<'a> AutoscalerSync<'a> {
         condition["status"] = status.into();
         condition["reason"] = reason.into();
         condition["message"] = message.into();
+        observe(condition, generation(self.object, self.ctx));
     }
 
     /// Appends the status update to the plan, if the status changed.
     fn finish(mut self, plan: Plan) -> Plan {
+        // Also after a failure, or the new spec would be synced again without a pause.
+        observe(&mut self.tree["status"], generation(self.object, self.ctx));
+
         let changed = stored_status(&self.tree) != stored_status(&self.object.tree())
             || self.history != History::of(self.object);
         let plan = Plan { soft_state: self.soft_state(), events: self.events, ..plan };

@@ -61,7 +61,9 @@ pub mod service_ip;
 pub mod service_load_balancer;
 mod service_selector;
 mod slices;
+mod soft_state;
 pub mod stateful_set;
+pub mod storage_version_migrator;
 pub mod taint_eviction;
 mod topology_hints;
 pub mod ttl;
@@ -101,7 +103,7 @@ pub fn enabled_controllers(config: &Config) -> Vec<Controller> {
         daemon_set::controller(),
         crd_finalizer::controller(),
         deployment::controller(),
-        device_taint_eviction::controller(),
+        device_taint_eviction::controller(config.features.preferred("devicetaintrules")),
         disruption::controller(),
         endpoint_slice::controller(),
         endpoint_slice_mirroring::controller(),
@@ -152,10 +154,12 @@ pub fn enabled_controllers(config: &Config) -> Vec<Controller> {
 fn gated(features: Features) -> impl Iterator<Item = Controller> {
     let bundles = features.preferred("clustertrustbundles");
     let requests = features.preferred("podcertificaterequests");
+    let migrations = features.preferred("storageversionmigrations");
 
     let controllers = [
         bundles.map(cluster_trust_bundle_publisher::controller),
         requests.map(pod_certificate_request_cleaner::controller),
+        migrations.map(storage_version_migrator::controller),
     ];
     controllers.into_iter().flatten()
 }

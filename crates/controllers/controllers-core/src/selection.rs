@@ -59,6 +59,7 @@ service-lb-controller service
 serviceaccount-controller serviceaccount
 serviceaccount-token-controller serviceaccount-token
 statefulset-controller statefulset
+storage-version-migrator-controller svm
 token-cleaner-controller tokencleaner
 ttl-after-finished-controller ttl-after-finished
 ttl-controller ttl";
@@ -66,8 +67,7 @@ ttl-controller ttl";
 /// Upstream's controllers that knarr does not have. They can only be disabled.
 const ABSENT: &str = "cloud-node-lifecycle cloud-node-lifecycle-controller node-route-controller \
     podgroup-protection-controller resourcepoolstatusrequest-controller route \
-    selinux-warning-controller storage-version-gc storage-version-migrator-controller \
-    storageversion-garbage-collector-controller svm";
+    selinux-warning-controller storage-version-gc storageversion-garbage-collector-controller";
 
 fn lists(list: &str, word: &str) -> bool {
     list.split(' ').any(|entry| entry == word)
@@ -110,7 +110,9 @@ mod tests {
 
     #[test]
     fn selection_tables_name_existing_controllers() {
-        let controllers = crate::enabled_controllers(&Default::default());
+        let features = knarr_api_core::Features::ALL;
+        let config = knarr_reconcile_core::Config { features, ..Default::default() };
+        let controllers = crate::enabled_controllers(&config);
         let aliased = ALIASES.lines().filter_map(|line| line.split(' ').next());
         for name in aliased.chain(OF_API_SERVER.split(' ')).chain(ADD_ONS.split(' ')) {
             assert!(controllers.iter().any(|controller| controller.name == name), "{name}");

@@ -1,5 +1,7 @@
 //! Storage object in use protection: delays the deletion of volumes and claims that are in use.
 
+mod unused;
+
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
@@ -94,10 +96,15 @@ fn reconcile_class(cache: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     }
 }
 
-/// The claims of a Pod that is deleted or shut down.
+/// The claims of a Pod that is new, has finished, or is deleted or shut down.
 fn keys_of_pod(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let has_ended = delta.new.is_none_or(|pod| pod.meta.deleting() && is_shut_down(&pod.tree()));
-    let Some(pod) = delta.old.filter(|_| has_ended) else { return Vec::new() };
+    let pod = delta.latest();
+    let is_relevant = !Pod::of(pod).claims.is_empty()
+        && (delta.differs(unused::is_user) || pod.meta.deleting() && is_shut_down(&pod.tree()));
+    if !is_relevant {
+        return Vec::new();
+    }
+
     let claims = Pod::of(pod).claims.iter();
     claims.map(|name| Key::new(CLAIMS, ObjectKey::new(&*pod.key.namespace, &**name))).collect()
 }
@@ -123,7 +130,8 @@ fn blocks_deletion(pod: &Value, claim: &str) -> bool {
 fn reconcile_claim(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(claim) = cache.get(CLAIMS, &key.object) else { return Plan::none() };
     if !claim.meta.deleting() {
-        return protect(CLAIMS, claim, CLAIM);
+        let plan = protect(CLAIMS, claim, CLAIM);
+        return if plan.has_requests() { plan } else { unused::report(cache, claim, ctx) };
     }
     if !claim.meta.has_finalizer(CLAIM) {
         return Plan::none();

@@ -18,4 +18,5 @@ mod stale_volumes;
 mod timeouts;
 mod unreachable;
 mod upstream;
+mod versions;
 mod zones;

@@ -64,7 +64,7 @@ const KINDS: [(&str, &str, &str, bool); 36] = [
 ];
 /// Kinds that the generic controllers do not watch: Events, which have their own controller, and
 /// custom kinds, which need a CRD.
-const OTHERS: [(&str, &str, &str, bool); 18] = [
+const OTHERS: [(&str, &str, &str, bool); 22] = [
     ("apiregistration.k8s.io/v1", "APIService", "apiservices", false),
     (
         "admissionregistration.k8s.io/v1",
@@ -81,6 +81,10 @@ const OTHERS: [(&str, &str, &str, bool); 18] = [
     ("example.com/v1", "Widget", "widgets", true),
     ("network.knarr.io/v1", "IPPool", "ippools", false),
     ("policy.networking.k8s.io/v1alpha2", "ClusterNetworkPolicy", "clusternetworkpolicies", false),
+    ("certificates.k8s.io/v1", "ClusterTrustBundle", "clustertrustbundles", false),
+    ("certificates.k8s.io/v1", "PodCertificateRequest", "podcertificaterequests", true),
+    ("storagemigration.k8s.io/v1", "StorageVersionMigration", "storageversionmigrations", false),
+    ("resource.k8s.io/v1", "DeviceTaintRule", "devicetaintrules", false),
     ("resource.k8s.io/v1", "ResourceClaim", "resourceclaims", true),
     ("resource.k8s.io/v1", "ResourceClaimTemplate", "resourceclaimtemplates", true),
     ("resource.k8s.io/v1", "ResourceSlice", "resourceslices", false),
@@ -123,7 +127,9 @@ pub struct Sim {
     denied: Option<[String; 3]>,
     /// The plural whose watch is late, and its undelivered events.
     lagging: Option<(String, Vec<(Resource, Change)>)>,
-    /// Responses to GETs of non-object paths.
+    /// The plural of a resource that the server has stopped serving.
+    unserved: Option<String>,
+    /// Responses to GETs of non-object paths, with or without their query, and to rewrites.
     pub pages: BTreeMap<String, Value>,
     pub log: String,
 }
@@ -161,6 +167,7 @@ impl Sim {
             refuse: None,
             denied: None,
             lagging: None,
+            unserved: None,
             pages: BTreeMap::new(),
             log: String::new(),
         }
@@ -245,6 +252,9 @@ impl Sim {
     }
 
     fn authorize(&self, verb: &str, resource: Resource) -> Result<(), ClientError> {
+        if self.unserved.as_deref() == Some(resource.plural) {
+            return Err(ClientError::Refused(Status::no_such_path()));
+        }
         match &self.denied {
             Some([denied, plural, why]) if denied == verb && plural == resource.plural => {
                 Err(ClientError::Refused(Status::new(Reason::Forbidden, why.clone())))
@@ -345,6 +355,12 @@ impl Sim {
         if let Ask::Get { resource, .. } | Ask::Any { resource, .. } = ask {
             self.authorize("get", *resource)?;
         }
+        if let Ask::Rewrite { resource, object } = ask
+            && let Some(status) = self.pages.get(&resource.object_path(object, ""))
+        {
+            let code = u16::try_from(status["code"].as_u64().unwrap()).unwrap();
+            return Err(ClientError::of_answer(code, status.to_string().as_bytes()));
+        }
         Ok(self.answer(ask))
     }
 
@@ -364,11 +380,12 @@ impl Sim {
             Ask::Watched { resource, object } => {
                 json!({"items": [self.get(*resource, object).cloned()]})
             }
-            Ask::Path(path) => {
-                let path = path.split('?').next().unwrap();
-                let missing = Status::no_such_path().to_json();
-                self.pages.get(path).cloned().unwrap_or(missing)
+            Ask::Path(target) => {
+                let path = target.split('?').next().unwrap();
+                let page = self.pages.get(target).or(self.pages.get(path));
+                page.cloned().unwrap_or(Status::no_such_path().to_json())
             }
+            Ask::Rewrite { .. } => json!({}),
             Ask::Delete(_) => json!({"kind": "Status", "status": "Success"}),
             Ask::Post { path, .. } => {
                 self.pages.get(path).cloned().unwrap_or(Status::no_such_path().to_json())
@@ -610,6 +627,7 @@ fn describe_query(ask: &Ask) -> String {
         Ask::Get { resource, object, subresource } => {
             format!("get {resource} {object} {subresource}")
         }
+        Ask::Rewrite { resource, object } => format!("rewrite {resource} {object}"),
         Ask::Watched { resource, object } => format!("watched {resource} {object}"),
         Ask::Any { resource, namespace } => format!("any {resource} {namespace}"),
         Ask::All { resource, namespace } => format!("all {resource} {namespace}"),
@@ -693,12 +711,12 @@ fn shown_owners(resource: Resource) -> bool {
 }
 
 /// Runs every script in a directory and compares its output with the recorded one.
-pub fn play_all(folder: &str, controllers: fn(&str) -> Vec<Controller>) {
+pub fn play_all(folder: &str, controllers: fn(&str, Features) -> Vec<Controller>) {
     golden::check_scripts(Path::new(folder), |script| play(script, controllers));
 }
 
 /// Runs a script, and returns it with its results.
-fn play(text: &str, controllers: fn(&str) -> Vec<Controller>) -> String {
+fn play(text: &str, controllers: fn(&str, Features) -> Vec<Controller>) -> String {
     let mut out = String::new();
     let mut sim: Option<Sim> = None;
 
@@ -714,13 +732,10 @@ fn play(text: &str, controllers: fn(&str) -> Vec<Controller>) -> String {
         };
 
         if let Some(names) = first.strip_prefix("controllers ") {
-            // `+NAME` enables a feature gate.
-            let (gates, wanted): (Vec<&str>, _) =
-                names.split(' ').partition(|it| it.starts_with('+'));
-            let gates = gates.iter().map(|gate| Feature::of_gate(&gate[1..]).unwrap());
-            let features =
-                gates.fold(Features::default(), |features, gate| features.with(gate, true));
-            let selected = wanted.iter().flat_map(|name| controllers(name)).collect();
+            let (settings, wanted): (Vec<&str>, Vec<&str>) =
+                names.split(' ').partition(|it| it.starts_with(['+', '@']));
+            let features = settings.into_iter().fold(Features::default(), with_setting);
+            let selected = wanted.iter().flat_map(|name| controllers(name, features)).collect();
             let previous = sim.replace(Sim::with_features(selected, features));
             previous.into_iter().for_each(Sim::check_resync_is_idle);
             out.push('\n');
@@ -739,6 +754,14 @@ fn play(text: &str, controllers: fn(&str) -> Vec<Controller>) -> String {
 
     sim.into_iter().for_each(Sim::check_resync_is_idle);
     format!("{}\n", out.trim_end())
+}
+
+/// `+NAME` enables a feature gate, and `@1.37` selects a Kubernetes version.
+fn with_setting(features: Features, setting: &str) -> Features {
+    match setting.split_at(1) {
+        ("@", version) => features.at(version.parse().unwrap()),
+        (_, gate) => features.with(Feature::of_gate(gate).unwrap(), true),
+    }
 }
 
 fn documents(yaml: &str) -> Vec<Value> {
@@ -809,7 +832,9 @@ fn command(sim: &mut Sim, line: &str, yaml: &str) {
         ["deny", verb, plural, message @ ..] => {
             sim.denied = Some([(*verb).into(), (*plural).into(), message.join(" ")]);
         }
-        ["accept"] => (sim.refuse, sim.denied) = (None, None),
+        ["unserve", plural] => sim.unserved = Some((*plural).into()),
+        ["accept"] => (sim.refuse, sim.denied, sim.unserved) = (None, None, None),
+        ["remove", "page", path] => drop(sim.pages.remove(*path)),
         ["lag", plural] => sim.lagging = Some(((*plural).into(), Vec::new())),
         ["catch", "up"] => sim.catch_up(),
         ["page", path] => drop(sim.pages.insert((*path).into(), documents(yaml).remove(0))),

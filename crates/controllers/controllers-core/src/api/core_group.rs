@@ -318,6 +318,11 @@ views! {
         status "status": &'a str,
     }
 
+    GroupResource in "meta.v1" {
+        group "group": &'a str,
+        resource "resource": &'a str,
+    }
+
     LabelSelector in "meta.v1" {}
 
     ManagedFieldsEntry in "meta.v1" {

@@ -612,6 +612,14 @@ views! {
         metadata "metadata": ObjectMeta<'a>,
     }
 
+    StorageVersionMigration in "storagemigration.v1" {
+        spec "spec": StorageVersionMigrationSpec<'a>,
+    }
+
+    StorageVersionMigrationSpec in "storagemigration.v1" {
+        resource "resource": GroupResource<'a>,
+    }
+
     CustomResourceDefinition in "apiextensions.v1" {
         spec "spec": CustomResourceDefinitionSpec<'a>,
         status "status": CustomResourceDefinitionStatus<'a>,

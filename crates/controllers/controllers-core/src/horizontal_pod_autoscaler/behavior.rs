@@ -45,14 +45,6 @@ pub(super) struct Rescale {
 }
 
 impl Rescale {
-    pub(super) fn decode(soft_state: &Value) -> Option<Self> {
-        serde_json::from_str(soft_state.as_str()?).ok()
-    }
-
-    pub(super) fn encode(&self) -> Value {
-        serde_json::to_string(self).expect("it has a JSON form").into()
-    }
-
     pub(super) fn is_missing_from(&self, autoscaler: &CachedObject, stored: &History) -> bool {
         *self.autoscaler_uid == *autoscaler.meta.uid && self.history.looked > stored.looked
     }
