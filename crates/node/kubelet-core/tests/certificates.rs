@@ -1,10 +1,11 @@
 //! The `clusterTrustBundle` and `podCertificate` projected volume sources.
 
-use knarr_api_core::pem;
+use knarr_api_core::KubernetesVersion::{V1_36, V1_37};
+use knarr_api_core::{Feature, Features, pem};
 use knarr_json_core::{Value, json};
 use knarr_kubelet_core::env::{DownwardContext, Sources};
-use knarr_kubelet_core::pod_certificates::{Outcome, PrivateKey, outcome};
-use knarr_kubelet_core::trust_bundles::TrustBundles;
+use knarr_kubelet_core::pod_certificates::{self, Outcome, PrivateKey, outcome};
+use knarr_kubelet_core::trust_bundles::{self, TrustBundles};
 use knarr_kubelet_core::volumes::{Content, File, Medium, Need, contents};
 
 fn files(source: &Value, sources: &Sources) -> Result<Vec<File>, String> {
@@ -88,4 +89,27 @@ fn issued_pod_certificate_is_projected_with_its_key() {
     };
     let expected = [("b", key.clone() + &chain("li")), ("k", key), ("c", chain("li"))].map(file);
     assert_eq!(files(&source, &sources).unwrap(), expected);
+}
+
+#[test]
+fn stable_certificate_apis_are_used_where_the_version_has_them() {
+    let gates = Features::default()
+        .with(Feature::ClusterTrustBundle, true)
+        .with(Feature::PodCertificateRequest, true);
+
+    for (features, expected) in [
+        (gates.at(V1_36), "certificates.k8s.io/v1beta1"),
+        (gates.at(V1_37), "certificates.k8s.io/v1"),
+        (Features::of(V1_37), "certificates.k8s.io/v1"),
+    ] {
+        assert_eq!(trust_bundles::resource(features).api_version, expected);
+        assert_eq!(pod_certificates::resource(features).api_version, expected);
+
+        let pod = knarr_typed_core::Pod::default();
+        let source = Default::default();
+        let objects = (&Value::Null, &Value::Null);
+        let request = pod_certificates::request(&pod, &source, objects, b"stub", features);
+        assert_eq!(request["apiVersion"], expected);
+        assert_eq!(request["spec"]["stubPKCS10Request"], "c3R1Yg==");
+    }
 }

@@ -588,6 +588,34 @@ fn restart_of_all_containers_is_counted_while_the_watch_lags() {
     assert_eq!(statuses[1].last().unwrap()[1][1]["restartCount"], 2);
 }
 
+/// Upstream's API server applies its current defaults when a mirror Pod is created again.
+#[test]
+fn defaults_of_another_kubernetes_version_restart_no_container() {
+    let mut world = Fixture::new(
+        "metadata: {name: p, namespace: d, uid: u}\nstatus: {qosClass: Burstable}\n\
+         spec: {resources: {requests: {memory: 64Mi}}, containers: [{name: a, image: x, \
+         resizePolicy: [{resourceName: memory, restartPolicy: RestartContainer}], \
+         resources: {requests: {memory: 64Mi}, limits: {memory: 64Mi}}}]}",
+    );
+    for line in ["image x present", "sandbox s0 ready", "prepared", "do"] {
+        world.change(line);
+        world.answer();
+    }
+
+    // Kubernetes 1.37 defaults Pod-level limits to the sum of the containers' limits.
+    for limits in [json!({"memory": "64Mi"}), json!({})] {
+        world.restart_agent();
+        world.pod["spec"]["resources"]["limits"] = limits;
+        for line in ["prepared", "do", "do"] {
+            world.change(line);
+            world.answer();
+        }
+
+        let runs = world.observed.containers.iter().map(|run| (run.id.as_str(), run.state));
+        assert_eq!(Vec::from_iter(runs), [("a.0", ContainerState::Running)]);
+    }
+}
+
 #[test]
 fn rejected_pod_has_an_observed_generation() {
     let pod = json!({"metadata": {"generation": 3}, "spec": {"containers": [{"name": "a"}]}});

@@ -1,5 +1,6 @@
 //! References cannot multiply a small Pod into a large configuration.
 
+use knarr_api_core::KubernetesVersion::V1_36;
 use knarr_json_core::{Value, json};
 use knarr_kubelet_core::config::{RunContainerOptions, container};
 use knarr_kubelet_core::env::{DownwardContext, Sources, environment};
@@ -80,8 +81,9 @@ fn probe_command_is_limited() {
     let pod = pod(&json!({"containers": [{"name": "c",
         "env": [{"name": "k", "value": "x".repeat(100 * KIB)}],
         "livenessProbe": {"exec": {"command": ["$(k)$(k)"]}}}]}));
-    let error =
-        probes::check(&pod, "c", ProbeKind::Liveness, &[]).map_err(|error| error.message).err();
+    let error = probes::check(&pod, "c", ProbeKind::Liveness, &[], V1_36)
+        .map_err(|error| error.message)
+        .err();
     assert_eq!(error.unwrap(), "failed to expand command: $(k) makes it longer than 131072 bytes");
 }
 

@@ -1,6 +1,7 @@
 //! Tests a Pod's environment variables, volume contents and CRI configurations.
 
 use jiff::Timestamp;
+use knarr_api_core::KubernetesVersion::{V1_36, V1_37};
 use knarr_json_core::{Value, json};
 use knarr_kubelet_core::config::{Paths, RunContainerOptions, Seccomp, cgroup, container, sandbox};
 use knarr_kubelet_core::env::{DownwardContext, Sources, environment};
@@ -752,7 +753,7 @@ fn probes_and_hooks_resolve_named_ports_and_defaults() {
     };
     let addresses = ["10.0.0.1".to_owned()];
     let probe = |probe: Value| {
-        check(&of(json!({"livenessProbe": probe})), "c", ProbeKind::Liveness, &addresses)
+        check(&of(json!({"livenessProbe": probe})), "c", ProbeKind::Liveness, &addresses, V1_36)
     };
 
     let words = |words: &[&str]| words.iter().map(ToString::to_string).collect::<Vec<_>>();
@@ -792,16 +793,16 @@ fn probes_and_hooks_resolve_named_ports_and_defaults() {
 
     let hooked = of(json!({"lifecycle": {"postStart": {"sleep": {"seconds": 3}},
         "preStop": {"httpGet": {"port": "web"}}}}));
-    let start = hook(&hooked, "c", Hook::PostStart, &addresses);
+    let start = hook(&hooked, "c", Hook::PostStart, &addresses, V1_36);
     assert_eq!(start, Some(Ok(Check::Sleep(3))));
     let headers = vec![
         header("User-Agent", "kube-lifecycle/1.36"),
         header("Accept", "*/*"),
         header("Accept-Encoding", "gzip"),
     ];
-    let stop = hook(&hooked, "c", Hook::PreStop, &addresses);
+    let stop = hook(&hooked, "c", Hook::PreStop, &addresses, V1_36);
     assert_eq!(stop, Some(Ok(Check::Http(HttpGet { headers, ..get }))));
-    assert_eq!(hook(&of(json!({})), "c", Hook::PreStop, &addresses), None);
+    assert_eq!(hook(&of(json!({})), "c", Hook::PreStop, &addresses, V1_36), None);
 }
 
 #[test]
@@ -834,7 +835,8 @@ fn static_pod_gets_a_node_suffixed_name_and_a_stable_uid() {
     assert_eq!((metadata["uid"].is_null(), &mirror["spec"]["nodeName"]), (true, &json!("Node-1")));
     assert_eq!(metadata["annotations"]["kubernetes.io/config.hash"], uid.as_str());
 
-    assert_eq!(read(&pod, "/a").unwrap().0, uid);
+    // Another uid would restart the Pod, so no release or Kubernetes version may change it.
+    assert_eq!(uid, "45a7e463b517c905ad7a33c696f74fa8");
     assert_ne!(read(&pod, "/b").unwrap().0, uid);
     let mut other = pod.clone();
     other["spec"]["containers"][0]["image"] = "y".into();
@@ -893,6 +895,24 @@ fn mount_path_is_made_absolute_and_clean() {
 }
 
 #[test]
+fn user_agents_of_probes_and_hooks_have_the_version_of_the_cluster() {
+    use knarr_kubelet_core::handlers::{Check, Hook, hook};
+    use knarr_kubelet_core::probes::{ProbeKind, check};
+
+    let get = json!({"httpGet": {"port": 80}});
+    let container = json!({"name": "c", "livenessProbe": get, "lifecycle": {"preStop": get}});
+    let pod = pod(json!({"containers": [container]}), "BestEffort");
+
+    let probe = check(&pod, "c", ProbeKind::Liveness, &[], V1_37).unwrap().0;
+    let stop = hook(&pod, "c", Hook::PreStop, &[], V1_37).unwrap().unwrap();
+    let agents = [probe, stop].map(|check| {
+        let Check::Http(mut get) = check else { panic!("{check:?}") };
+        get.headers.remove(0).1
+    });
+    assert_eq!(agents, ["kube-probe/1.37", "kube-lifecycle/1.37"]);
+}
+
+#[test]
 fn probe_closes_its_connection_and_hook_accepts_gzip() {
     use knarr_kubelet_core::handlers::{Check, Hook, hook};
     use knarr_kubelet_core::probes::{ProbeKind, check};
@@ -902,8 +922,8 @@ fn probe_closes_its_connection_and_hook_accepts_gzip() {
         let container = json!({"name": "c", "livenessProbe": get, "lifecycle": {"preStop": get}});
         let pod = pod(json!({"containers": [container]}), "BestEffort");
         let addresses = ["10.0.0.1".to_owned()];
-        let probe = check(&pod, "c", ProbeKind::Liveness, &addresses).unwrap().0;
-        [probe, hook(&pod, "c", Hook::PreStop, &addresses).unwrap().unwrap()].map(|check| {
+        let probe = check(&pod, "c", ProbeKind::Liveness, &addresses, V1_36).unwrap().0;
+        [probe, hook(&pod, "c", Hook::PreStop, &addresses, V1_36).unwrap().unwrap()].map(|check| {
             let Check::Http(mut get) = check else { panic!("{check:?}") };
             get.headers.pop().map(|(name, value)| format!("{name}: {value}")).unwrap()
         })

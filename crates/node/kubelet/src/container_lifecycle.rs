@@ -118,7 +118,7 @@ impl ContainerLifecycle {
 
     /// Runs the `postStart` hook; if it fails, the container is killed.
     async fn post_start(&self, name: &str, id: &str) -> Result<(), StepError> {
-        let Some(hook) = handlers::hook(&self.pod, name, Hook::PostStart, &self.addresses) else {
+        let Some(hook) = self.hook(name, Hook::PostStart) else {
             return Ok(());
         };
         let Err(error) = self.run_hook(hook, id).await else { return Ok(()) };
@@ -139,6 +139,10 @@ impl ContainerLifecycle {
         Err(PostStartHookError.because(error))
     }
 
+    fn hook(&self, name: &str, kind: Hook) -> Option<Result<Check, SpecError>> {
+        handlers::hook(&self.pod, name, kind, &self.addresses, self.node.config.features.version())
+    }
+
     async fn run_hook(&self, hook: Result<Check, SpecError>, id: &str) -> Result<(), String> {
         prober::hook(&self.node, id, &hook.map_err(|error| error.message)?).await
     }
@@ -151,7 +155,7 @@ impl ContainerLifecycle {
 
         if !grace.is_zero()
             && let Some(kind) = hook
-            && let Some(hook) = handlers::hook(&self.pod, &name, kind, &self.addresses)
+            && let Some(hook) = self.hook(&name, kind)
         {
             // A hook that times out is cancelled, and is not a failure.
             let ran = tokio::time::timeout(grace, self.run_hook(hook, &id)).await;

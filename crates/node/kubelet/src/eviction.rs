@@ -13,6 +13,7 @@ use knarr_kubelet_core::eviction::{
     Candidate, ContainerUsage, DiskUse, FileSystems, Manager, Observations, PodStats, Shortage,
     Signal,
 };
+use knarr_kubelet_core::huge_pages::usable_memory;
 use knarr_kubelet_core::kept_volumes::{EvictionDelay, deficit};
 use knarr_metrics::{add, count, kubelet};
 use knarr_mount::{DiskUsage, disk_usage};
@@ -131,7 +132,10 @@ async fn observe(node: &Node, delay: &mut EvictionDelay) -> Result<Observations,
         count_kept_as_free(node, runtime.containers_dir(), &mut container_fs).await;
     }
 
-    let mut signals = BTreeMap::from([(Signal::MemoryAvailable, machine::memory()?)]);
+    let mut memory = machine::memory()?;
+    memory.available = usable_memory(memory.available, &node.capacity, node.config.features);
+
+    let mut signals = BTreeMap::from([(Signal::MemoryAvailable, memory)]);
     let of_pods = cgroups::allocatable_memory(node);
     signals.extend(of_pods.map(|seen| (Signal::AllocatableMemoryAvailable, seen)));
     signals.extend(machine::pids().map(|pids| (Signal::PidAvailable, pids)));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use knarr_api_core::{ObjectKey, Reason, node_key};
+use knarr_api_core::{Feature, Features, ObjectKey, Reason, node_key};
 use knarr_client::{ClientError, PatchType, is_transient};
 use knarr_cri::CriError;
 use knarr_informer::Scope;
@@ -16,6 +16,7 @@ use knarr_kubelet_core::eviction::node_conditions;
 use knarr_kubelet_core::image_gc::reported;
 use knarr_kubelet_core::node_resources::{PIDS, ResourceList};
 use knarr_kubelet_core::{PodEvent, field_path};
+use knarr_mount::UserNamespace;
 use knarr_node_identity::{claim_name, is_name_taken};
 use knarr_oci_core::cri::{
     NETWORK_READY, NetworkConfig, RUNTIME_READY, RuntimeConfig, RuntimeHandler,
@@ -150,7 +151,7 @@ fn status(node: &Node, not_ready_reason: Option<&str>) -> Value {
     let devices = node.devices.counts.borrow();
     let swap = Some(crate::swap_capacity()).filter(|bytes| *bytes > 0);
 
-    json!({
+    let mut status = json!({
         "capacity": resources(&node.capacity, &devices.capacity),
         "allocatable": resources(&node.allocatable, &devices.allocatable),
         "conditions": conditions(node, not_ready_reason),
@@ -167,7 +168,17 @@ fn status(node: &Node, not_ready_reason: Option<&str>) -> Value {
             "operatingSystem": "linux", "architecture": architecture(),
             "swap": swap.map(|bytes| json!({"capacity": bytes})),
         },
-    })
+    });
+    report_user_namespace(&mut status, config.features, UserNamespace::current().is_some());
+    status
+}
+
+/// Sets `runningInUserNamespace` if the Node has that field. Without its gate, null removes it.
+fn report_user_namespace(status: &mut Value, features: Features, is_inside: bool) {
+    if features.has(Feature::NodeUserNamespaceStatus) {
+        let reported = features.has(Feature::KubeletInUserNamespace).then_some(is_inside);
+        status["nodeInfo"]["runningInUserNamespace"] = reported.into();
+    }
 }
 
 pub(crate) fn own_key(node: &Node) -> ObjectKey {
@@ -573,4 +584,28 @@ fn new_event(regarding: Value, (warning, reason): (bool, &str), message: &str) -
 
 fn event_source(node: &Node) -> EventSource {
     EventSource { component: "kubelet", host: node.config.name.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use knarr_api_core::KubernetesVersion::{V1_36, V1_37};
+
+    use super::*;
+
+    #[test]
+    fn user_namespace_is_reported_where_the_node_has_the_field() {
+        let reported = |features, is_inside| {
+            let mut status = json!({});
+            report_user_namespace(&mut status, features, is_inside);
+            status.pointer("/nodeInfo/runningInUserNamespace").cloned()
+        };
+        let with_gate = |version, is_enabled| {
+            Features::of(version).with(Feature::KubeletInUserNamespace, is_enabled)
+        };
+
+        assert_eq!(reported(Features::of(V1_37), true), Some(Value::from(true)));
+        assert_eq!(reported(Features::of(V1_37), false), Some(Value::from(false)));
+        assert_eq!(reported(with_gate(V1_37, false), true), Some(Value::Null));
+        assert_eq!(reported(with_gate(V1_36, true), true), None);
+    }
 }

@@ -7,10 +7,12 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_api_core::{ObjectKey, Resource, encoded};
+use knarr_api_core::{ObjectKey, encoded};
 use knarr_client::{Backoff, ClientError};
 use knarr_json_core::Value;
-use knarr_kubelet_core::pod_certificates::{Credential, Outcome, PrivateKey, outcome, request};
+use knarr_kubelet_core::pod_certificates::{
+    Credential, Outcome, PrivateKey, outcome, request, resource,
+};
 use knarr_os::clock::{now, sleep_until};
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::PodCertificateProjection;
@@ -21,7 +23,6 @@ use crate::agent::{Node, blocking};
 use crate::secret_configmap_manager::{ACCOUNTS, CachedObject, publish, seed, watch_selected};
 use crate::{NODES, node_status, pod_key};
 
-const REQUESTS: Resource = Resource::new("certificates.k8s.io/v1beta1", "podcertificaterequests");
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(60);
 /// How long a signer may take before a FailedMount Event is recorded.
@@ -138,8 +139,10 @@ impl Issuer {
         let account = ObjectKey::new(&*namespace, account.unwrap_or("default"));
         let account = client.get(ACCOUNTS, &account).await?;
         let node = client.get(NODES, &ObjectKey::new("", &*self.node.config.name)).await?;
-        let request = request(&self.pod, &self.source, (&node, &account), stub);
-        client.create(REQUESTS, &namespace, &request).await
+
+        let features = self.node.config.features;
+        let request = request(&self.pod, &self.source, (&node, &account), stub, features);
+        client.create(resource(features), &namespace, &request).await
     }
 
     /// Watches a request until it is answered; `None` if it is deleted first.
@@ -149,6 +152,7 @@ impl Issuer {
         let fields =
             encoded(&format!("metadata.name={name},spec.nodeName={}", self.node.config.name));
         let namespace = crate::key(&self.pod).namespace;
+        let requests = resource(self.node.config.features);
 
         let answered = async {
             while receive.changed().await.is_ok() {
@@ -166,7 +170,7 @@ impl Issuer {
 
         tokio::select! {
             answer = answered => answer,
-            never = watch_selected(&self.node.client, (REQUESTS, &namespace), &fields, &send) => {
+            never = watch_selected(&self.node.client, (requests, &namespace), &fields, &send) => {
                 match never {}
             }
         }

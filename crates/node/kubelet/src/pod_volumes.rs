@@ -519,7 +519,7 @@ fn subscribe(node: &Arc<Node>, pod: &Pod, need: &Need) -> Option<watch::Receiver
         Need::TrustBundles => String::new(),
         _ => pod.metadata.namespace.clone().unwrap_or_default(),
     };
-    Some(node.objects.subscribe(&node.client, (namespace, need.clone())))
+    Some(node.objects.subscribe(node, (namespace, need.clone())))
 }
 
 fn add_source(sources: &mut Sources, need: &Need, cached: CachedObject) {

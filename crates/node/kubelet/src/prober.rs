@@ -14,7 +14,7 @@ use http_body_util::{BodyExt, Empty, Full, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use knarr_cri::Code;
-use knarr_kubelet_core::handlers::{Check, HttpGet, Scheme};
+use knarr_kubelet_core::handlers::{Check, HttpGet, Scheme, probe_user_agent};
 use knarr_kubelet_core::probes::Outcome;
 use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -75,7 +75,8 @@ pub(crate) async fn probe(node: &Arc<Node>, id: &str, check: &Check, within: Dur
             Err(_) => Outcome::Failure(format!("dial tcp {}: i/o timeout", joined(host, *port))),
         },
         Check::Grpc { host, port, service } => {
-            match timeout(within, grpc_probe(host, *port, service)).await {
+            let agent = probe_user_agent(node.config.features.version());
+            match timeout(within, grpc_probe(host, *port, service, &agent)).await {
                 Ok(outcome) => outcome,
                 Err(_) => {
                     let address = joined(host, *port);
@@ -277,7 +278,7 @@ async fn send_on(
 }
 
 /// Asks the gRPC health service.
-async fn grpc_probe(host: &str, port: u16, service: &str) -> Outcome {
+async fn grpc_probe(host: &str, port: u16, service: &str, user_agent: &str) -> Outcome {
     let address = joined(host, port);
     let socket = match connect(host, port).await {
         Ok(socket) => socket,
@@ -288,7 +289,7 @@ async fn grpc_probe(host: &str, port: u16, service: &str) -> Outcome {
         }
     };
 
-    match ask_health(&address, socket, service).await {
+    match ask_health(&address, socket, service, user_agent).await {
         // SERVING
         Ok(1) => Outcome::Success,
         Ok(status) => {
@@ -330,7 +331,12 @@ fn code_name(code: u32) -> String {
     name.map_or_else(|| format!("Code({code})"), |name| (*name).to_owned())
 }
 
-async fn ask_health(address: &str, socket: TcpStream, service: &str) -> Result<u64, Refusal> {
+async fn ask_health(
+    address: &str,
+    socket: TcpStream,
+    service: &str,
+    user_agent: &str,
+) -> Result<u64, Refusal> {
     let client = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
     let (mut sender, connection) = client.handshake(TokioIo::new(socket)).await.map_err(broken)?;
     tokio::spawn(connection);
@@ -338,7 +344,7 @@ async fn ask_health(address: &str, socket: TcpStream, service: &str) -> Result<u
     let request = Request::post(format!("http://{address}{HEALTH}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
-        .header("user-agent", knarr_kubelet_core::handlers::PROBE_USER_AGENT)
+        .header("user-agent", user_agent)
         .body(Full::new(health_request(service)).map_err(|never: Infallible| match never {}))
         .map_err(broken)?;
     let answer = sender.send_request(request).await.map_err(broken)?;
@@ -522,11 +528,13 @@ mod tests {
     #[tokio::test]
     async fn grpc_probe_reports_the_serving_status() {
         let port = health_server().await;
-        assert_eq!(grpc_probe("127.0.0.1", port, "up").await, Outcome::Success);
+        let ask = |service: &'static str| grpc_probe("127.0.0.1", port, service, "kube-probe");
+
+        assert_eq!(ask("up").await, Outcome::Success);
         let why = "service unhealthy (responded with \"NOT_SERVING\")".to_owned();
-        assert_eq!(grpc_probe("127.0.0.1", port, "down").await, Outcome::Failure(why));
+        assert_eq!(ask("down").await, Outcome::Failure(why));
         let why = "error: health rpc probe failed: rpc error: code = NotFound desc = unknown \
                    service";
-        assert_eq!(grpc_probe("127.0.0.1", port, "other").await, Outcome::Failure(why.to_owned()));
+        assert_eq!(ask("other").await, Outcome::Failure(why.to_owned()));
     }
 }

@@ -9,14 +9,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use knarr_api_core::{ObjectKey, Resource};
+use knarr_api_core::{Features, ObjectKey, Resource};
 use knarr_client::{
     Backoff, Client, ClientError, EventType, KnownVersion, StreamItem, WatchStream,
 };
 use knarr_json_core::{Value, json};
 use knarr_kubelet_core::pod_certificates::Credential;
 use knarr_kubelet_core::tokens::Token;
-use knarr_kubelet_core::trust_bundles::TrustBundles;
+use knarr_kubelet_core::trust_bundles::{self, TrustBundles};
 use knarr_kubelet_core::volumes::Need;
 use knarr_os::sync::lock;
 use knarr_typed_core::Pod;
@@ -25,7 +25,6 @@ use tracing::debug;
 
 use crate::agent::Node;
 use crate::now;
-use crate::trust_bundles::{self, BUNDLES};
 
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
 pub(crate) const SECRETS: Resource = Resource::new("v1", "secrets");
@@ -58,7 +57,7 @@ impl ObjectCache {
     /// Subscribes to an object. Its watch ends with the last subscriber.
     pub(crate) fn subscribe(
         self: &Arc<Self>,
-        client: &Client,
+        node: &Node,
         key: (String, Need),
     ) -> watch::Receiver<CachedObject> {
         let mut watches = lock(&self.0);
@@ -68,20 +67,21 @@ impl ObjectCache {
 
         let (send, receive) = watch::channel(CachedObject::Unknown);
         watches.insert(key.clone(), send.clone());
-        tokio::spawn(self.clone().run_watch(client.clone(), key, send));
+        tokio::spawn(self.clone().run_watch(node.client.clone(), node.config.features, key, send));
         receive
     }
 
     async fn run_watch(
         self: Arc<Self>,
         client: Client,
+        features: Features,
         key: (String, Need),
         send: watch::Sender<CachedObject>,
     ) {
         loop {
             tokio::select! {
                 () = send.closed() => {}
-                never = watch_one(&client, &key, &send) => match never {},
+                never = watch_one(&client, features, &key, &send) => match never {},
             }
 
             // Check again under the lock: another Pod may have subscribed meanwhile.
@@ -96,13 +96,14 @@ impl ObjectCache {
 
 async fn watch_one(
     client: &Client,
+    features: Features,
     (namespace, need): &(String, Need),
     send: &watch::Sender<CachedObject>,
 ) -> std::convert::Infallible {
     let (resource, fields) = match need {
         Need::Secret(name) => (SECRETS, format!("metadata.name%3D{name}")),
         Need::ConfigMap(name) => (CONFIG_MAPS, format!("metadata.name%3D{name}")),
-        Need::TrustBundles => (BUNDLES, String::new()),
+        Need::TrustBundles => (trust_bundles::resource(features), String::new()),
         Need::Token(..) | Need::Volume(_) | Need::Certificate(..) => {
             return std::future::pending().await;
         }
@@ -129,8 +130,8 @@ pub(crate) async fn watch_selected(
         match client.watch(resource, namespace, &format!("{query}{}", known.begin())).await {
             Ok(stream) => {
                 backoff = initial_backoff.clone();
-                match resource == BUNDLES {
-                    true => trust_bundles::follow(stream, send).await,
+                match resource.plural == trust_bundles::PLURAL {
+                    true => crate::trust_bundles::follow(stream, send).await,
                     false => follow_one(stream, &mut known, send).await,
                 }
             }
@@ -221,4 +222,24 @@ pub(crate) async fn request_token(
     let expires = field("/status/expirationTimestamp").parse();
     let expires = expires.map_err(|error| ClientError::Unknown(format!("{error}")))?;
     Ok(Token { text: field("/status/token"), granted: now(), expires, seconds: *seconds })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_without_the_api_version_does_not_erase_trust_bundles() {
+        let mut bundles = TrustBundles::default();
+        bundles.put(&json!({"metadata": {"name": "a"}, "spec": {"trustBundle": ""}}));
+        let unserved = CachedObject::Refused("no such resource".to_owned());
+        let (send, receive) = watch::channel(CachedObject::Unknown);
+
+        publish(&send, unserved.clone());
+        assert_eq!(*receive.borrow(), unserved);
+
+        publish(&send, CachedObject::TrustBundles(bundles.clone()));
+        publish(&send, unserved);
+        assert_eq!(*receive.borrow(), CachedObject::TrustBundles(bundles));
+    }
 }

@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use knarr_cri::{CgroupManager, Code, CriError, ImageFsInfo};
 use knarr_kubelet_core::config;
 use knarr_kubelet_core::eviction::Observation;
+use knarr_kubelet_core::huge_pages::usable_memory;
 use knarr_kubelet_core::stats::{
     ContainerStats, CpuRates, FsStats, FsUsage, GroupStats, Measure, NodeStats, PodStats,
     ProbeCounts, ProcessStats, VolumeStats, device_of, is_container_link, measure,
@@ -278,6 +279,7 @@ fn machine_stats(node: &Node) -> io::Result<NodeStats> {
         cpu: busy(&stat),
         memory: number(capacity),
         memory_available: number(available),
+        memory_usable: number(usable_memory(available, &node.capacity, node.config.features)),
         memory_rss,
         swap: (swap, swap.saturating_sub(swap_free)),
         root: node.cgroups.stats("/"),

@@ -1,15 +1,11 @@
 //! The node's watch of ClusterTrustBundles, which runs while a Pod projects any.
 
-use knarr_api_core::Resource;
 use knarr_client::{EventType, StreamItem, WatchStream};
 use knarr_json_core::Value;
 use knarr_kubelet_core::trust_bundles::TrustBundles;
 use tokio::sync::watch;
 
 use crate::secret_configmap_manager::{CachedObject, publish};
-
-pub(crate) const BUNDLES: Resource =
-    Resource::new("certificates.k8s.io/v1beta1", "clustertrustbundles");
 
 /// Publishes the bundles until the watch ends, but never only a part of them.
 pub(crate) async fn follow(mut stream: WatchStream, send: &watch::Sender<CachedObject>) {

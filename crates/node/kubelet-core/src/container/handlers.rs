@@ -7,7 +7,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::kubernetes_version;
+use knarr_api_core::KubernetesVersion;
 use knarr_typed_core::k8s_openapi::api::core::v1::{
     HTTPGetAction, LifecycleHandler, Probe, TCPSocketAction,
 };
@@ -18,7 +18,10 @@ use crate::error::SpecError;
 use crate::pod::expansion::Budget;
 
 /// The default `User-Agent` of HTTP and gRPC probes.
-pub const PROBE_USER_AGENT: &str = concat!("kube-probe/", kubernetes_version!(short));
+#[must_use]
+pub fn probe_user_agent(version: KubernetesVersion) -> String {
+    format!("kube-probe/{version}")
+}
 
 /// The action of a probe or a lifecycle hook.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,6 +87,8 @@ struct Target<'a> {
     container: &'a Container,
     address: &'a str,
     purpose: Purpose,
+    /// The version in the `User-Agent`.
+    version: KubernetesVersion,
 }
 
 impl Target<'_> {
@@ -131,10 +136,10 @@ impl Target<'_> {
     fn default_headers(&self, headers: &mut Vec<(String, String)>) {
         if !has_header(headers, "User-Agent") {
             let user_agent = match self.purpose {
-                Purpose::Probe => PROBE_USER_AGENT,
-                Purpose::Lifecycle => concat!("kube-lifecycle/", kubernetes_version!(short)),
+                Purpose::Probe => probe_user_agent(self.version),
+                Purpose::Lifecycle => format!("kube-lifecycle/{}", self.version),
             };
-            headers.push(("User-Agent".to_owned(), user_agent.to_owned()));
+            headers.push(("User-Agent".to_owned(), user_agent));
         }
         if !has_header(headers, "Accept") {
             headers.push(("Accept".to_owned(), "*/*".to_owned()));
@@ -189,8 +194,9 @@ pub(crate) fn of_probe(
     container: &Container,
     probe: &Probe,
     address: &str,
+    version: KubernetesVersion,
 ) -> Result<Check, SpecError> {
-    let target = Target { container, address, purpose: Purpose::Probe };
+    let target = Target { container, address, purpose: Purpose::Probe, version };
     if let Some(exec) = &probe.exec {
         let variables = container.env.iter().flatten();
         let variables: BTreeMap<&str, Option<&str>> =
@@ -225,8 +231,13 @@ pub(crate) fn of_probe(
 }
 
 /// A lifecycle hook's check.
-fn of_hook(container: &Container, hook: &LifecycleHandler, address: &str) -> Result<Check, String> {
-    let target = Target { container, address, purpose: Purpose::Lifecycle };
+fn of_hook(
+    container: &Container,
+    hook: &LifecycleHandler,
+    address: &str,
+    version: KubernetesVersion,
+) -> Result<Check, String> {
+    let target = Target { container, address, purpose: Purpose::Lifecycle, version };
     if let Some(exec) = &hook.exec {
         return Ok(Check::Exec(exec.command.clone().unwrap_or_default()));
     }
@@ -257,6 +268,7 @@ pub fn hook(
     container: &str,
     kind: Hook,
     addresses: &[String],
+    version: KubernetesVersion,
 ) -> Option<Result<Check, SpecError>> {
     let container = find(pod, container)?;
     let lifecycle = container.lifecycle.as_ref()?;
@@ -266,7 +278,7 @@ pub fn hook(
     };
 
     let address = addresses.first().map(String::as_str).unwrap_or_default();
-    Some(of_hook(container, hook, address).map_err(SpecError::from))
+    Some(of_hook(container, hook, address, version).map_err(SpecError::from))
 }
 
 pub(crate) fn find<'a>(pod: &'a Pod, name: &str) -> Option<&'a Container> {

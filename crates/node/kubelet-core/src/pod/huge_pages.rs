@@ -5,9 +5,12 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::quantity::Quantity;
+use knarr_api_core::{Feature, Features};
 use knarr_oci_core::cri::HugepageLimit;
 use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
 use knarr_typed_core::{Container, Pod};
+
+use crate::node_resources::ResourceList;
 
 /// The prefix of huge page resource names.
 const RESOURCE: &str = "hugepages-";
@@ -18,6 +21,18 @@ const UNITS: [(i64, &str); 3] = [(1 << 30, "GB"), (1 << 20, "MB"), (1 << 10, "KB
 
 fn bytes(resource: &str) -> Option<i64> {
     resource.strip_prefix(RESOURCE)?.parse::<Quantity>().ok().map(|size| size.value())
+}
+
+/// The part of the node's available memory that ordinary allocations can get. The kernel counts
+/// the reserve of huge pages in the total memory, but in no working set.
+#[must_use]
+pub fn usable_memory(available: i64, capacity: &ResourceList, features: Features) -> i64 {
+    if !features.has(Feature::HugepageAwareEviction) {
+        return available;
+    }
+
+    let reserves = capacity.iter().filter(|(name, _)| name.starts_with(RESOURCE));
+    reserves.fold(available, |left, (_, reserve)| left.saturating_sub(reserve.value())).max(0)
 }
 
 /// Formats a page size as the hugetlb cgroup names it: `2MB`.
@@ -100,6 +115,19 @@ mod tests {
         let resources = json!({"requests": requests, "limits": requests});
         let spec = json!({"containers": [{"name": "a", "resources": resources}, {"name": "b"}]});
         knarr_json_core::from_value(json!({"spec": spec})).expect("a Pod")
+    }
+
+    #[test]
+    fn huge_pages_are_not_usable_memory_with_hugepage_aware_eviction() {
+        let capacity = [("memory", "16Gi"), ("hugepages-2Mi", "1Gi"), ("hugepages-1Gi", "2Gi")];
+        let capacity = capacity
+            .map(|(name, amount)| (String::from(name), amount.parse::<Quantity>().unwrap()));
+        let capacity = ResourceList::from(capacity);
+        let aware = Features::of(knarr_api_core::KubernetesVersion::V1_37);
+
+        assert_eq!(usable_memory(4 << 30, &capacity, aware), 1 << 30);
+        assert_eq!(usable_memory(2 << 30, &capacity, aware), 0);
+        assert_eq!(usable_memory(4 << 30, &capacity, Features::default()), 4 << 30);
     }
 
     #[test]

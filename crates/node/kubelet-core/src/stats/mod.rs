@@ -47,8 +47,10 @@ pub struct NodeStats {
     pub cpu_rate: Option<u64>,
     /// Bytes of memory.
     pub memory: u64,
-    /// The available memory, in bytes.
+    /// The memory outside the working set, in bytes.
     pub memory_available: u64,
+    /// The part of that which eviction counts as available: it may exclude huge pages.
+    pub memory_usable: u64,
     /// Bytes of anonymous memory.
     pub memory_rss: u64,
     /// The size of swap, and its used part, in bytes.

@@ -20,7 +20,7 @@ pub fn summary(node: &NodeStats, only_cpu_and_memory: bool) -> Value {
         "cpu": {"time": at, "usageCoreNanoSeconds": node.cpu},
         "memory": {
             "time": at,
-            "availableBytes": node.memory_available,
+            "availableBytes": node.memory_usable,
             "workingSetBytes": node.memory.saturating_sub(node.memory_available),
             "usageBytes": node.memory.saturating_sub(node.memory_available),
             "rssBytes": node.memory_rss,
@@ -181,6 +181,15 @@ mod tests {
         let memory = &summary(&node, true)["node"]["memory"];
         let found = ["usageBytes", "workingSetBytes", "rssBytes"].map(|name| memory[name].as_u64());
         assert_eq!(found, [Some(6), Some(6), Some(5)]);
+    }
+
+    #[test]
+    fn huge_pages_are_neither_available_nor_in_the_working_set() {
+        let node =
+            NodeStats { memory: 10, memory_available: 4, memory_usable: 1, ..NodeStats::default() };
+        let memory = &summary(&node, true)["node"]["memory"];
+        let found = ["availableBytes", "workingSetBytes"].map(|name| memory[name].as_u64());
+        assert_eq!(found, [Some(1), Some(6)]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use core::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::pem;
+use knarr_api_core::{Features, Resource, pem};
 use knarr_json_core::{Value, json};
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::PodCertificateProjection;
@@ -20,6 +20,13 @@ use crate::pod::volumes;
 /// Refreshes are spread over this many seconds after `beginRefreshAt`.
 const JITTER_SECONDS: u64 = 300;
 const OVERDUE: SignedDuration = SignedDuration::from_mins(10);
+
+/// The version of PodCertificateRequests to use. A node does not know the API server's
+/// `--runtime-config`, so it relies on the beta version where there is no stable one.
+pub fn resource(features: Features) -> Resource {
+    let beta = Resource::new("certificates.k8s.io/v1beta1", "podcertificaterequests");
+    features.preferred(beta.plural).unwrap_or(beta)
+}
 
 /// A private key in PEM (PKCS#8). `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq)]
@@ -108,13 +115,15 @@ pub fn request(
     source: &PodCertificateProjection,
     (node, account): (&Value, &Value),
     stub: &[u8],
+    features: Features,
 ) -> Value {
     let name = &pod.metadata.name;
     let uid = &pod.metadata.uid;
     let node = &node["metadata"];
     let account = &account["metadata"];
+    let api_version = resource(features).api_version;
 
-    json!({"apiVersion": "certificates.k8s.io/v1beta1", "kind": "PodCertificateRequest",
+    json!({"apiVersion": api_version, "kind": "PodCertificateRequest",
         "metadata": {"generateName": "req-",
             "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid}]},
         "spec": {"signerName": source.signer_name, "podName": name, "podUID": uid,

@@ -7,9 +7,17 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api_core::{LabelSelector, pem};
+use knarr_api_core::{Features, LabelSelector, Resource, pem};
 use knarr_json_core::Value;
 use knarr_typed_core::k8s_openapi::api::core::v1::ClusterTrustBundleProjection;
+
+/// The name of ClusterTrustBundles in every version.
+pub const PLURAL: &str = "clustertrustbundles";
+
+/// The version of ClusterTrustBundles to watch: beta where there is no stable one.
+pub fn resource(features: Features) -> Resource {
+    features.preferred(PLURAL).unwrap_or(Resource::new("certificates.k8s.io/v1beta1", PLURAL))
+}
 
 /// The cluster's ClusterTrustBundles by name. Clones share the bundles.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -11,6 +11,7 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::KubernetesVersion;
 use knarr_oci_core::cri::{ContainerState, ContainerStatus};
 use knarr_typed_core::k8s_openapi::api::core::v1::{ContainerStatus as ReportedStatus, Probe};
 use knarr_typed_core::{Container, Pod};
@@ -106,13 +107,14 @@ pub fn check(
     container: &str,
     kind: ProbeKind,
     addresses: &[String],
+    version: KubernetesVersion,
 ) -> Result<(Check, u64), SpecError> {
     let found = handlers::find(pod, container);
     let found = found.and_then(|container| Some((container, of(container, kind)?)));
     let Some((container, probe)) = found else { return Err("no such probe".into()) };
     let address = addresses.first().map(String::as_str).unwrap_or_default();
     let timeout = seconds(probe.timeout_seconds, 1).as_secs().unsigned_abs();
-    Ok((handlers::of_probe(pod, container, probe, address)?, timeout))
+    Ok((handlers::of_probe(pod, container, probe, address, version)?, timeout))
 }
 
 /// The retry delay while the Pod's address is unknown.

@@ -75,7 +75,8 @@ impl ContainerTasks {
 
     pub(super) fn probe(&mut self, lifecycle: ContainerLifecycle, target: ProbeTarget) {
         let ContainerLifecycle { node, pod, addresses, .. } = lifecycle;
-        let check = probes::check(&pod, &target.name, target.kind, &addresses);
+        let version = node.config.features.version();
+        let check = probes::check(&pod, &target.name, target.kind, &addresses, version);
         let sender = self.sender.clone();
 
         let task = async move {
