@@ -97,6 +97,7 @@ impl ClientError {
         let message = status["message"].as_str().map(ToString::to_string);
         let message = message.unwrap_or_else(|| String::from_utf8_lossy(body).into_owned());
         let details = status.get("details").cloned();
+        let continue_token = status["metadata"]["continue"].as_str().map(ToString::to_string);
 
         match reason {
             // After a timeout, the write may or may not have been applied.
@@ -105,6 +106,7 @@ impl ClientError {
                 own_reason: unknown_reason,
                 code,
                 details,
+                continue_token,
                 ..Status::new(reason, message)
             }),
         }

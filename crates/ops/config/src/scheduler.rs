@@ -113,12 +113,13 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let text = "kind: KubeSchedulerConfiguration\nextenders:\n- urlPrefix: a\n  wieght: 1\n\
                     paralelism: 1\nprofiles:\n- pluginConfig:\n  - name: VolumeBinding\n    \
-                    args:\n      shape: []\n---\n";
+                    args:\n      colours: []\n---\n";
         std::fs::write(&file, text).unwrap();
         let expected = [
             "line 4, column 3: unknown field `wieght`; did you mean `weight`?",
             "line 5, column 1: paralelism is not supported; did you mean `parallelism`?",
-            "line 10, column 7: profiles[0].pluginConfig[0].args.shape is not supported; remove it",
+            "line 10, column 7: profiles[0].pluginConfig[0].args.colours is not supported; remove \
+             it",
         ];
         let error = configuration(file.path().to_str().unwrap()).unwrap_err();
         assert_eq!(error.lines().collect::<Vec<_>>(), expected);
