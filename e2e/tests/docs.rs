@@ -191,6 +191,11 @@ fn kubectl_page_commands_succeed() {
 }
 
 #[test]
+fn kubernetes_version_page_commands_succeed() {
+    alone(|machine| follow(machine, &["operate/kubernetes-version"]));
+}
+
+#[test]
 fn monitoring_page_commands_succeed() {
     alone(|machine| follow(machine, &["reference/monitoring", "operate/monitoring"]));
 }

@@ -10,12 +10,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 /// A server on a machine of its own.
-struct Server<'a> {
+pub(crate) struct Server<'a> {
     machine: &'a Machine,
     name: &'a str,
     place: Neighbour,
-    flags: String,
-    process: Running,
+    pub(crate) flags: String,
+    pub(crate) process: Running,
 }
 
 impl<'a> Server<'a> {
@@ -26,7 +26,7 @@ impl<'a> Server<'a> {
         Self { machine, name, place, flags, process }
     }
 
-    fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.process = start(self.machine, &self.place, self.name, &self.flags);
     }
 
@@ -46,7 +46,7 @@ fn start(machine: &Machine, place: &Neighbour, name: &str, flags: &str) -> Runni
 }
 
 /// Three servers at 10.9.0.1 and up.
-fn three<'a>(machine: &'a Machine, flags: &str) -> [Server<'a>; 3] {
+pub(crate) fn three<'a>(machine: &'a Machine, flags: &str) -> [Server<'a>; 3] {
     let first = Server::start(machine, "a", 1, flags);
     let token = fs::read_to_string(machine.path("a/server-token")).unwrap();
     let joins = format!("{flags} --join https://10.9.0.1:6443 --token {}", token.trim());

@@ -396,6 +396,7 @@ fn cluster_is_imported_from_a_running_etcd() {
         assert!(machine.knarr(&import).failure().contains("store already exists"));
         drop(running);
 
+        assert!(summary.contains("Kubernetes version: 1.36"), "{summary}");
         let _server = machine.server();
         let config = machine.json("-n shop get configmap config");
         assert_eq!(config["data"]["greeting"], "Grüße");

@@ -107,6 +107,7 @@ mod upgrade;
 mod upgrade_command;
 mod upkeep;
 mod vendor_plugins;
+mod versions;
 mod volumes;
 mod watches;
 mod webhooks;

@@ -38,7 +38,7 @@ const CREATE_FLAGS: [(&[&str], &str); 8] = [
     (&["--agents", "--workers"], "use --nodes, which counts the control plane's node too"),
     (
         &["--image", "--kubernetes-version"],
-        "knarr has no node images, and runs the Kubernetes version that `knarr version` prints",
+        "knarr has no node images: use --emulated-version with one that `knarr version` lists",
     ),
     (&["--port", "--ports"], "use --publish, such as -p 8080:80"),
     (&["--api-port"], "use --secure-port and --bind-address"),

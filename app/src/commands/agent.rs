@@ -11,7 +11,7 @@ use knarr_components::data_plane::{self, DataPlane};
 use knarr_components::kubelet::{NodeBootstrap, PreparedNode, node_name};
 use knarr_components::node_identity::token_reader;
 use knarr_components::node_shutdown::{self, StopPods};
-use knarr_components::preflight;
+use knarr_components::{preflight, server_version};
 use knarr_config::kubelet::NodeFlags;
 use knarr_config::monitoring::MonitoringFlags;
 use knarr_informer::KnownServers;
@@ -114,7 +114,7 @@ async fn join(
         KnownServers::new(&flags.server, Some(knarr_node_identity::file(&state, "servers"))).urls();
     let ca = cluster_ca(&servers, &token, &state, &data_plane).await?;
     let configs = version_configs(&servers, &ca, &token, &state);
-    version_skew::check_node(&configs).await?;
+    version_skew::check_node(&configs, flags.node.feature_gates.emulated_version).await?;
 
     let name =
         node_name(flags.node.node_name.as_deref(), flags.node.former_node_name.as_deref(), &state)?;
@@ -140,7 +140,14 @@ async fn join(
     };
 
     let joined = bootstrap.join().await?;
-    let node = bootstrap.prepare(joined, flags.node.kubelet(credential_providers)?).await?;
+    let mut kubelet = flags.node.kubelet(credential_providers)?;
+
+    let gates = flags.node.feature_gates;
+    let state = &bootstrap.identity.state;
+    let poll = server_version::POLL.min(bootstrap.check_interval);
+    kubelet.features = server_version::node_features(joined.client(), gates, state, poll).await?;
+
+    let node = bootstrap.prepare(joined, kubelet).await?;
     Ok((bootstrap, node))
 }
 

@@ -22,11 +22,10 @@ use std::{env, io};
 
 use clap::{CommandFactory as _, Parser as _};
 use knarr_cluster_config_core::as_kind::DEFAULT_NAME;
-use knarr_cluster_config_core::{image_warning, kind_args};
+use knarr_cluster_config_core::{image_version, kind_args};
 use knarr_config::named_clusters::Caller;
 use knarr_process::fatal::Fatal;
 use knarr_process::process::clear_own_variables;
-use knarr_process::version::KUBERNETES;
 
 use self::flags::{Cli, Create, Delete, Export, Get, KIND_VERSION, Load, Verb};
 
@@ -100,9 +99,9 @@ impl Kind {
 
     fn dispatch(&self, verb: Verb) -> Result<(), Fatal> {
         match verb {
-            Verb::Build { .. } => Err(Fatal(format!(
-                "this kind is knarr, which has no node images and runs Kubernetes {KUBERNETES}"
-            ))),
+            Verb::Build { .. } => {
+                Err(Fatal("this kind is knarr, which has no node images".to_owned()))
+            }
             Verb::Completion { shell } => {
                 clap_complete::generate(shell, &mut Cli::command(), "kind", &mut io::stdout());
                 Ok(())
@@ -155,9 +154,9 @@ impl Kind {
 
         // A deletion may ask for confirmation on standard error.
         self.is_quiet &= args[0] != "delete";
-        self.warn_of_image(&adapted.image);
+        let version = self.flag_of_image(&adapted.image);
         let error = match self.knarr() {
-            Ok(mut command) => command.args(&adapted.args).exec(),
+            Ok(mut command) => command.args(&adapted.args).args(version).exec(),
             Err(error) => error,
         };
         Some(self.exit_code(Err(error.into())))
@@ -175,9 +174,15 @@ impl Kind {
         }
     }
 
-    fn warn_of_image(&self, image: &str) {
-        if let Some(warning) = image_warning(image).filter(|_| !image.is_empty()) {
-            self.log(format!("knarr: warning: --image {image} has no effect: {warning}"));
+    /// The flag that selects the version of `--image`. Warns of an image that has no effect.
+    fn flag_of_image(&self, image: &str) -> Option<String> {
+        match image_version(image) {
+            Ok(version) => Some(format!("--emulated-version={version}")),
+            Err(_) if image.is_empty() => None,
+            Err(why) => {
+                self.log(format!("knarr: warning: --image {image} has no effect: {why}"));
+                None
+            }
         }
     }
 

@@ -12,6 +12,7 @@ use knarr_client::{Client, retry};
 use knarr_components::connection::{connect, lease_holder, load};
 use knarr_components::controller_manager::{LEASE, config, discover, run_leading};
 use knarr_components::health::{self, Subject};
+use knarr_components::server_version::component_features;
 use knarr_config::component::ComponentFlags;
 use knarr_config::controller_manager::{ClusterFlags, ControllerFlags};
 use knarr_config::monitoring::CONTROLLER_MANAGER_PORT;
@@ -67,8 +68,12 @@ async fn run_controllers(
 ) -> Result<(), Fatal> {
     let lease = flags.component.leader_election.lease(LEASE, lease_holder())?;
     let cluster = flags.cluster.read(&kubeconfig.ca)?;
-    let base = flags.controllers.config(flags.component.feature_gates.enabled);
-    let base = config(&cluster.root_ca, &cluster.pod_cidrs, base);
+
+    let features = tokio::select! {
+        features = component_features(&client, flags.component.feature_gates) => features?,
+        _ = shutdown.wait_for(|shutdown| *shutdown) => return Ok(()),
+    };
+    let base = config(&cluster.root_ca, &cluster.pod_cidrs, flags.controllers.config(features));
 
     // As a static Pod, it starts before the API server, which then has yet to create its roles.
     let config = tokio::select! {

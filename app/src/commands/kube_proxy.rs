@@ -58,9 +58,9 @@ pub(crate) struct ProxyFlags {
     /// Root directory of the node; determines the name of the nftables table.
     #[arg(long, default_value = "/", value_name = "DIR")]
     pub(crate) root_dir: PathBuf,
-    /// Only the gates of the z-pages concern the proxy, and `cli` reads those.
+    /// They concern only the proxy's z-pages and metrics. `cli` reads the gates.
     #[command(flatten)]
-    _feature_gates: FeatureGates,
+    feature_gates: FeatureGates,
 }
 
 /// A value of `--nodeport-addresses`; `None` is `primary`.
@@ -122,6 +122,10 @@ pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(
     if flags.cleanup {
         return Ok(knarr_net::Table::open(&instance, TableKind::Services)?.remove()?);
     }
+
+    knarr_process::process::export_version(
+        flags.feature_gates.emulated_version.unwrap_or_default(),
+    );
 
     let client = connect(flags.kubeconfig.as_deref())?;
     let node_name = flags.hostname_override.clone().unwrap_or_else(host_name);

@@ -6,12 +6,13 @@ use clap::Args;
 use knarr_components::connection::{connect, lease_holder, load};
 use knarr_components::health::{self, Subject};
 use knarr_components::scheduler::{LEASE, run_leading};
+use knarr_components::server_version::component_features;
 use knarr_config::component::ComponentFlags;
 use knarr_config::monitoring::SCHEDULER_PORT;
 use knarr_config::scheduler::SchedulerFlags;
 use knarr_controller_manager::Gauges;
 use knarr_process::fatal::Fatal;
-use knarr_process::process::ShutdownSignal;
+use knarr_process::process::{ShutdownSignal, unless_shutdown};
 
 /// Flags of `knarr kube-scheduler`.
 #[derive(Clone, Debug, Args)]
@@ -34,9 +35,18 @@ pub(crate) async fn run(flags: SchedulerRoleFlags, shutdown: ShutdownSignal) -> 
     let subject = Subject { lease: LEASE, gauges: gauges.clone(), client: client.clone(), access };
     let health = health::bind(component.health.address(SCHEDULER_PORT), subject).await?;
 
+    let mut configuration = scheduler.configuration();
+    let schedule = async {
+        let features = component_features(&client, component.feature_gates);
+        if let Some(features) = unless_shutdown(shutdown.clone(), features).await {
+            configuration.features = features?;
+            run_leading(client.clone(), configuration, lease, shutdown, gauges).await;
+        }
+        Ok::<(), Fatal>(())
+    };
+
     tokio::select! {
-        () = run_leading(client, scheduler.configuration(), lease, shutdown, gauges) => {}
-        () = health => {}
+        result = schedule => result,
+        () = health => Ok(()),
     }
-    Ok(())
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use knarr_client::Client;
+use knarr_client::{Client, discovery};
 use knarr_config::instance::InstanceFlags;
 use knarr_config::named_clusters::{Caller, Cluster};
 use knarr_config::publish::Published;
@@ -19,7 +19,7 @@ use knarr_process::output::Format;
 use knarr_process::pid_file::{is_hidden, running};
 use knarr_process::{kubeconfig, process, selection};
 
-/// Timeout for listing the nodes.
+/// Timeout for the requests to the API server.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Flags of `knarr status`.
@@ -131,14 +131,22 @@ fn table(clusters: &[Listed]) -> String {
     rows.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
+/// What the API server reports.
+#[derive(Default)]
+struct ApiStatus {
+    /// Its `gitVersion`.
+    version: Option<String>,
+    /// The name of each node, and whether it is Ready.
+    nodes: Vec<(String, bool)>,
+}
+
 /// The status of the selected cluster.
 struct ClusterStatus {
     is_running: bool,
     /// The state, name and directory of each process.
     processes: Vec<(State, String, PathBuf)>,
     data_plane: Vec<(State, String, PathBuf)>,
-    /// The name of each node, and whether it is Ready.
-    nodes: Vec<(String, bool)>,
+    api: ApiStatus,
     kubeconfig: Option<PathBuf>,
     gateway: Option<GatewayPorts>,
     published: Vec<Published>,
@@ -149,14 +157,14 @@ impl ClusterStatus {
         let processes = processes(place);
         let data_plane = data_plane(place);
         let is_running = processes.iter().any(|(state, ..)| matches!(state, State::Running(_)));
-        let nodes = if is_running { known_nodes(place) } else { Vec::new() };
+        let api = if is_running { api_status(place) } else { ApiStatus::default() };
         let has_kubeconfig = knarr_os::paths::kubeconfig(&place.data_dir).exists();
 
         Self {
             is_running,
             processes,
             data_plane,
-            nodes,
+            api,
             kubeconfig: has_kubeconfig.then(|| kubeconfig::last_installed(&place.data_dir)),
             gateway: GatewayPorts::recorded(&place.data_dir),
             published: ports::recorded_published(&place.data_dir),
@@ -166,7 +174,8 @@ impl ClusterStatus {
     fn lines(&self) -> Vec<String> {
         let processes = self.processes.iter().chain(&self.data_plane);
         let mut lines: Vec<_> = processes.map(|(state, name, dir)| state.text(name, dir)).collect();
-        for (name, is_ready) in &self.nodes {
+        lines.extend(self.api.version.iter().map(|version| format!("Kubernetes: {version}")));
+        for (name, is_ready) in &self.api.nodes {
             let readiness = if *is_ready { "Ready" } else { "NotReady" };
             lines.push(format!("{name}: {readiness}"));
         }
@@ -183,8 +192,9 @@ impl ClusterStatus {
             self.processes.iter().map(|(state, name, dir)| state.json(name, dir)).collect();
         let data_plane: Vec<_> =
             self.data_plane.iter().map(|(state, name, dir)| state.json(name, dir)).collect();
+        let nodes = self.api.nodes.iter();
         let nodes: Vec<_> =
-            self.nodes.iter().map(|(name, ready)| json!({"name": name, "ready": ready})).collect();
+            nodes.map(|(name, ready)| json!({"name": name, "ready": ready})).collect();
 
         let cluster_names: Vec<_> =
             clusters.iter().filter_map(|listed| listed.cluster.name.as_ref()).collect();
@@ -192,6 +202,7 @@ impl ClusterStatus {
 
         json!({
             "running": self.is_running,
+            "version": self.api.version,
             "processes": processes,
             "nodes": nodes,
             "dataPlane": data_plane,
@@ -286,20 +297,27 @@ fn verdict(states: &[State]) -> Result<(), Fatal> {
     if states.iter().any(|state| state.pid().is_some()) { Ok(()) } else { Err(Fatal(why.into())) }
 }
 
-/// Each node's name and readiness; empty if this user cannot list them.
-fn known_nodes(place: &InstanceFlags) -> Vec<(String, bool)> {
+/// Empty if this user cannot reach the API server.
+fn api_status(place: &InstanceFlags) -> ApiStatus {
     let Ok(config) = Kubeconfig::read(&knarr_os::paths::kubeconfig(&place.data_dir)) else {
-        return Vec::new();
+        return ApiStatus::default();
     };
 
-    let mut node_states = Vec::new();
+    let mut status = ApiStatus::default();
     let result = process::run(|_| async {
         let client = Client::connect(&config)?;
-        let list = tokio::time::timeout(TIMEOUT, client.list(NODES, "", "")).await;
+        let (info, list) = tokio::join!(
+            tokio::time::timeout(TIMEOUT, discovery::get(&client, "/version")),
+            tokio::time::timeout(TIMEOUT, client.list(NODES, "", "")),
+        );
+
+        let info = info.ok().and_then(Result::ok).unwrap_or_default();
+        status.version = info["gitVersion"].as_str().map(str::to_owned);
+
         let list = list.ok().and_then(Result::ok).unwrap_or_default();
         for node in list["items"].as_array().into_iter().flatten() {
             let name = node.pointer("/metadata/name").and_then(Value::as_str);
-            node_states.push((name.unwrap_or_default().to_owned(), is_ready(node)));
+            status.nodes.push((name.unwrap_or_default().to_owned(), is_ready(node)));
         }
         Ok(())
     });
@@ -307,5 +325,5 @@ fn known_nodes(place: &InstanceFlags) -> Vec<(String, bool)> {
     if let Err(error) = result {
         tracing::debug!("failed to list nodes: {error}");
     }
-    node_states
+    status
 }

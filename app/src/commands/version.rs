@@ -1,6 +1,7 @@
 //! `knarr version`: prints the versions and the commit.
 
 use clap::Args;
+use knarr_api_core::KubernetesVersion;
 use knarr_json_core::json;
 use knarr_process::fatal::Fatal;
 use knarr_process::output::Format;
@@ -20,11 +21,15 @@ pub(crate) fn run(flags: &VersionFlags) -> Result<(), Fatal> {
     let version = env!("CARGO_PKG_VERSION");
     let commit = COMMIT.unwrap_or("unknown");
     let platform = format!("{}/{}", std::env::consts::OS, architecture());
+    let emulated = KubernetesVersion::ALL.map(|version| version.to_string()).join(", ");
 
     let tree = json!({"gitVersion": VERSION, "gitCommit": commit, "platform": platform,
         "kubernetesVersion": KUBERNETES, "knarrVersion": version,
         "stateFormat": state_format::FORMAT.to_string()});
-    let text = format!("Kubernetes {KUBERNETES}\nknarr {version}\ncommit {commit}\n{platform}");
+    let text = format!(
+        "Kubernetes {KUBERNETES}\nknarr {version}\ncommit {commit}\n{platform}\n\
+         emulated versions {emulated}"
+    );
     flags.output.print(&tree, &text)
 }
 

@@ -39,7 +39,7 @@ fn cluster_is_fresh_private_and_disposable() {
             failed_start_leaves_nothing(machine);
 
             let created = kind(machine, "create cluster --config kind.yaml --image node:v1.30.0");
-            assert!(created.err.contains("runs Kubernetes v1.36"), "{created}");
+            assert!(created.err.contains("knarr has no node images"), "{created}");
             assert_eq!(created.success(), "");
             assert!(kind(machine, "create cluster").failure().contains("already exist"));
 

@@ -160,7 +160,7 @@ pub(super) struct CreateFlags {
     /// Cluster file; `-` for standard input.
     #[arg(long, value_name = "FILE", default_value = "", hide_default_value = true)]
     pub(super) config: String,
-    /// Node image. One of another Kubernetes version gets a warning.
+    /// Node image. Only its Kubernetes version is used.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(super) image: String,
     /// Keep a cluster that fails to start.

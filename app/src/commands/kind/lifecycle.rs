@@ -71,7 +71,6 @@ impl Kind {
         let cluster = self.caller.home.cluster(Some(&format!("{PREFIX}{name}")));
         let _lock = claim(&cluster, name)?;
         self.log(format!("Creating cluster {name:?} ..."));
-        self.warn_of_image(&flags.image);
 
         match self.start(&cluster, flags, &config) {
             Err(error) if !flags.retain => {
@@ -94,6 +93,7 @@ impl Kind {
         let mut up = self.knarr()?;
         up.args(["up", "--kind-syntax", "--detach", "--name", cluster.label()]);
         up.arg(format!("--wait={}s", flags.wait.max(MIN_WAIT).as_secs()));
+        up.args(self.flag_of_image(&flags.image));
 
         // The file may have been a pipe.
         let path = if flags.config.is_empty() { "-" } else { &flags.config };

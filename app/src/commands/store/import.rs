@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use knarr_api_core::{Catalog, Features, KubernetesVersion};
+use knarr_apiserver_core::cluster_version::Record;
 use knarr_apiserver_core::{Report, Takeover, everything};
 use knarr_components::recovery;
 use knarr_etcdpb::etcdserverpb::SnapshotRequest;
@@ -101,12 +103,16 @@ pub(crate) fn run(flags: &ImportFlags) -> Result<(), Fatal> {
             takeover.report().unreadable.len()
         )));
     }
+
+    let report = takeover.report().clone();
+    let items = takeover.items(&source);
+    print_version(&report, Record::read(&state(items.clone())?).map_err(Fatal)?.version);
     if flags.dry_run {
         return Ok(());
     }
 
     begin(&target.data_dir, "store import")?;
-    let imported = write(takeover.items(&source), target)?;
+    let imported = write(items, target)?;
     recovery::mark_as_copy(&target.data_dir)?;
     finish(&target.data_dir)?;
     println!("{}", summary(&imported, target));
@@ -133,6 +139,22 @@ fn print_report(report: &Report) {
     }
     for (reason, count) in reasons {
         println!("{count} unreadable: {reason}");
+    }
+}
+
+/// Prints the new cluster's version, and the imported kinds that only a newer one serves.
+fn print_version(report: &Report, version: KubernetesVersion) {
+    println!("Kubernetes version: {version}");
+
+    let latest = KubernetesVersion::LATEST;
+    let served = Catalog::enabled(Features::of(version));
+    for kind in Catalog::enabled(Features::of(latest)).kinds() {
+        let name = kind.group_kind();
+        if report.kinds.contains_key(&name) && served.preferred(kind.group_resource()).is_none() {
+            println!(
+                "not served: {name}; it needs --emulated-version {latest} or its feature gate"
+            );
+        }
     }
 }
 

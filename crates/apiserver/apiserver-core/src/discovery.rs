@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use knarr_api_core::{Catalog, Kind, Status, Subresource, kubernetes_version};
+use knarr_api_core::{Catalog, Kind, Status, Subresource};
 use knarr_apiserver_context_core::Context;
 use knarr_apiserver_context_core::convert::stored_version;
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
@@ -102,7 +102,9 @@ pub const PLATFORM: &str =
 
 fn version(ctx: &Context) -> Value {
     let version = &ctx.config.version;
-    let [minor, previous] = [0, 1].map(|back| (kubernetes_version!(minor) - back).to_string());
+    let served = ctx.config.features.version().minor();
+    let [minor, previous] = [served, served - 1].map(|minor| minor.to_string());
+
     json!({"major": "1", "minor": minor, "emulationMajor": "1", "emulationMinor": minor,
         "minCompatibilityMajor": "1", "minCompatibilityMinor": previous, "gitVersion": version,
         "gitCommit": "", "gitTreeState": "clean", "buildDate": "", "goVersion": "",

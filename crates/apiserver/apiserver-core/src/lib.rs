@@ -19,6 +19,7 @@ mod bindings;
 pub mod bootstrap;
 mod bootstrap_update;
 mod call;
+pub mod cluster_version;
 mod coalescing;
 mod component_status;
 mod decode_errors;

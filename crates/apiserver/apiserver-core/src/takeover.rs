@@ -6,11 +6,14 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use bytes::Bytes;
-use knarr_api_core::Catalog;
+use knarr_api_core::{Catalog, KubernetesVersion};
+use knarr_apiserver_context_core::object::field;
 use knarr_apiserver_context_core::stored::{self, Stored, Unreadable, note_of_a_server};
 use knarr_mvcc_core::{Item, KeyRange, KeyValue, Keyspace, LeaseId, Meta, Revision, Version};
 use knarr_schema_core::Schema;
 use knarr_strategies_core::Strategy;
+
+use crate::cluster_version::{self, RECORD, Record, UNRECORDED};
 
 /// knarr's key prefix.
 const REGISTRY: &str = "/registry/";
@@ -23,6 +26,9 @@ pub struct Takeover {
     prefix: String,
     kept: BTreeMap<Bytes, KeyValue>,
     claims: BTreeMap<String, Bytes>,
+    /// The version that is nearest to the newest kubelet's. No node is newer than its API server,
+    /// whose own version is not stored.
+    version: KubernetesVersion,
     report: Report,
 }
 
@@ -57,6 +63,7 @@ impl Takeover {
             prefix: prefix.trim_end_matches('/').to_string() + "/",
             kept: BTreeMap::new(),
             claims: BTreeMap::new(),
+            version: UNRECORDED,
             report: Report::default(),
         }
     }
@@ -70,6 +77,15 @@ impl Takeover {
         let key = REGISTRY.to_string() + rest;
         if let Some(category) = note_of_a_server(&key) {
             return self.count_skipped(category);
+        }
+
+        // The source may be an external etcd of knarr's servers.
+        if key == RECORD {
+            self.kept.insert(RECORD.into(), KeyValue { key: RECORD.into(), ..kv.clone() });
+            return;
+        }
+        if key.starts_with(cluster_version::PREFIX) {
+            return self.count_skipped("API server leases");
         }
 
         match canonical(&self.catalog, &self.schema, &key, &kv.value) {
@@ -87,6 +103,12 @@ impl Takeover {
     }
 
     fn accept(&mut self, kv: &KeyValue, key: &str, stored: Stored) {
+        if stored.kind == "Node" {
+            let kubelet = field(&stored.value, &["status", "nodeInfo", "kubeletVersion"]);
+            let minor = kubelet.as_str().and_then(cluster_version::minor_of);
+            self.version = self.version.max(minor.map_or(UNRECORDED, cluster_version::nearest));
+        }
+
         let tally = self.report.kinds.entry(stored.kind).or_default();
         match stored.value == kv.value {
             true => tally.passed += 1,
@@ -106,7 +128,11 @@ impl Takeover {
     }
 
     /// The items of the new state; `from` is the old one.
-    pub fn items(self, from: &Keyspace) -> Vec<Item> {
+    pub fn items(mut self, from: &Keyspace) -> Vec<Item> {
+        if self.version != UNRECORDED && !self.kept.contains_key(RECORD.as_bytes()) {
+            self.claims.insert(RECORD.to_string(), Record::encode(self.version, UNRECORDED));
+        }
+
         let mut revision = from.revision();
         let mut base = self.kept;
         for (key, value) in self.claims {

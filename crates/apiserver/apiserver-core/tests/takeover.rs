@@ -3,6 +3,8 @@
 #[allow(dead_code, reason = "scripts need more of it")]
 use bytes::Bytes;
 use knarr_api_core::Catalog;
+use knarr_api_core::KubernetesVersion::{V1_36, V1_37};
+use knarr_apiserver_core::cluster_version::{Announcement, RECORD, Record};
 use knarr_apiserver_core::{Takeover, Tally, Unreadable, canonical, everything};
 use knarr_json_core::{Value, json};
 use knarr_mvcc_core::{Item, KeyRange, KeyValue, Keyspace, LeaseId, Restore, Revision, Version};
@@ -226,4 +228,36 @@ fn takeover_converts_a_whole_keyspace_and_reports_skipped_keys() {
     assert_eq!(after.oldest_readable(), Revision(18));
     let leases: Vec<LeaseId> = after.leases().map(|lease| lease.id).collect();
     assert_eq!(leases, [LeaseId(5)], "a lease of nothing is not carried along");
+}
+
+#[test]
+fn takeover_selects_the_version_of_the_newest_node_unless_one_is_recorded() {
+    let stored = |key: &str, value: Bytes| KeyValue {
+        key: Bytes::from(key.to_owned()),
+        value,
+        create_revision: Revision(2),
+        mod_revision: Revision(2),
+        version: 1,
+        lease: LeaseId(0),
+    };
+    let node = |name: &str, version: &str| {
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name},
+            "status": {"nodeInfo": {"kubeletVersion": version}}});
+        stored(&format!("/registry/minions/{name}"), node.to_string().into())
+    };
+    let version_of = |kvs: &[KeyValue]| {
+        let mut takeover = Takeover::new(Schema::builtin(), "/registry");
+        kvs.iter().for_each(|kv| takeover.import_key(kv));
+        assert!(takeover.report().unreadable.is_empty());
+        Record::read(&restored(takeover.items(&keyspace(kvs.to_vec())))).unwrap().version
+    };
+
+    let old = node("a", "v1.35.1+k3s1");
+    let new = node("b", "v1.37.1+k3s1");
+    let record = stored(RECORD, Record::encode(V1_36, V1_37));
+    let announcement = stored(&Announcement::key("1"), Announcement::default().encode());
+
+    assert_eq!(version_of(std::slice::from_ref(&old)), V1_36);
+    assert_eq!(version_of(&[new.clone(), old]), V1_37);
+    assert_eq!(version_of(&[announcement, record, new]), V1_36);
 }

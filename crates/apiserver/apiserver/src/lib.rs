@@ -12,6 +12,7 @@ mod authentication;
 mod authorization;
 mod batch;
 mod bootstrap;
+mod cluster_version;
 mod credentials;
 mod encoding;
 mod encryption;

@@ -12,6 +12,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use jiff::Timestamp;
 use knarr_api_core::{Kind, Reason, Status};
+use knarr_apiserver_core::cluster_version::Losses;
 use knarr_apiserver_core::{
     Access, Answer, Ask, Body, Call, Config, Content, Context, Credential, Method, Request,
     RequestLine, Response, Snapshot, Step, User, Verdicts, Views, WatchSpec,
@@ -127,6 +128,8 @@ pub struct Server {
     pub(crate) encryption: Option<Arc<Encryption>>,
     /// The name of the identity Lease.
     pub(crate) id: std::sync::OnceLock<String>,
+    /// What going back to the oldest Kubernetes version would lose.
+    pub(crate) losses: std::sync::OnceLock<Losses>,
     pub(crate) flow_control: Arc<FlowControl>,
     pub(crate) cbor: bool,
     pub(crate) response_compression: bool,
@@ -206,6 +209,7 @@ impl Server {
             audit: audit.transpose().map_err(StartError::Pki)?,
             encryption,
             id: Default::default(),
+            losses: Default::default(),
             flow_control,
             cbor: config.cbor,
             response_compression: config.response_compression,
@@ -605,12 +609,17 @@ impl Server {
         author: Option<Arc<str>>,
         mut txn: Txn,
     ) -> Result<TxnResponse, StoreError> {
-        let Some(encryption) = &self.encryption else {
-            return self.store.txn_by(author, txn).await;
-        };
-        encryption.seal(&mut txn).map_err(|why| StoreError::Encryption(why.into()))?;
+        let guard = self.guard_version(&mut txn)?;
+        self.encrypt_txn(&mut txn)?;
+
         let mut response = self.store.txn_by(author, txn).await?;
-        encryption.open_response(&mut response);
+        if let Some(record) = guard.filter(|_| !response.succeeded) {
+            self.check_guard(&record)?;
+        }
+
+        if let Some(encryption) = &self.encryption {
+            encryption.open_response(&mut response);
+        }
         Ok(response)
     }
 

@@ -6,8 +6,9 @@ mod process_stats;
 mod recorder;
 mod remote;
 
-use std::sync::OnceLock;
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
+use knarr_api_core::KubernetesVersion;
 use knarr_metrics_core::zpages::{Component, Process, ZPage};
 pub use knarr_metrics_core::*;
 pub use process_stats::{open_files, process_page};
@@ -21,7 +22,7 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// recorded values of `metrics`, and the metrics that every component has.
 #[must_use]
 pub fn component_page(measured: String, metrics: &[&'static Metric]) -> String {
-    let gates = PROCESS.get().map(|process| feature_gates_page(process.features));
+    let gates = process().as_ref().map(|process| feature_gates_page(process.features));
     let common = recorded(component::ALL) + &gates.unwrap_or_default();
     measured + &recorded(metrics) + &common + &process_page()
 }
@@ -41,15 +42,26 @@ pub fn slis_page() -> String {
     recorded(slis::ALL) + &process_page()
 }
 
-static PROCESS: OnceLock<Process> = OnceLock::new();
+static PROCESS: RwLock<Option<Process>> = RwLock::new(None);
+
+fn process() -> RwLockReadGuard<'static, Option<Process>> {
+    PROCESS.read().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Enables the z-pages of this process. Only the first call counts.
 pub fn set_process(process: Process) {
-    PROCESS.get_or_init(|| process);
+    PROCESS.write().unwrap_or_else(PoisonError::into_inner).get_or_insert(process);
+}
+
+/// Sets the version of the z-pages and the feature gates' metric, which is known only later.
+pub fn set_version(version: KubernetesVersion) {
+    if let Some(process) = PROCESS.write().unwrap_or_else(PoisonError::into_inner).as_mut() {
+        process.features = process.features.at(version);
+    }
 }
 
 /// A component's `/statusz` or `/flagz`; `None` for other paths, and for a disabled page.
 #[must_use]
 pub fn zpage(component: Component, path: &str, accept: &str) -> Option<ZPage> {
-    PROCESS.get()?.page(component, path, accept, knarr_os::clock::now())
+    process().as_ref()?.page(component, path, accept, knarr_os::clock::now())
 }

@@ -5,6 +5,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_api_core::OptionalResource;
 use knarr_json_core::Value;
 
 use crate::object::strings;
@@ -43,11 +44,28 @@ pub(crate) fn built_in(cluster: &Snapshot) -> Vec<StoredKind> {
             api_version: kind.api_version(),
         });
     }
+
+    // The others are served only by some versions, or with their feature gates.
+    for kind in discover(cluster, has_optional_kinds).into_iter().flatten() {
+        kinds.entry(kind.resource.clone()).or_insert(kind);
+    }
     kinds.into_values().collect()
+}
+
+fn has_optional_kinds(group: &str) -> bool {
+    OptionalResource::all().iter().any(|optional| optional.resource.group() == group)
 }
 
 /// The custom kinds, each in its most preferred version; `None` until discovery has been read.
 pub(crate) fn custom(cluster: &Snapshot) -> Option<Vec<StoredKind>> {
+    discover(cluster, |group| {
+        let is_built_in = cluster.catalog().kinds().any(|kind| kind.group == group);
+        !is_built_in && !has_optional_kinds(group) && !group.ends_with("metrics.k8s.io")
+    })
+}
+
+/// The kinds of some groups, as [`custom`] returns them.
+fn discover(cluster: &Snapshot, is_wanted: impl Fn(&str) -> bool) -> Option<Vec<StoredKind>> {
     let groups = items(cluster.try_read("/apis").ok()?, "/groups");
     let mut kinds = BTreeMap::new();
     let mut is_complete = true;
@@ -55,8 +73,7 @@ pub(crate) fn custom(cluster: &Snapshot) -> Option<Vec<StoredKind>> {
     for version in groups.flat_map(|group| items(group, "/versions")) {
         let api_version = text(version, "/groupVersion");
         let group = api_version.split('/').next().unwrap_or_default();
-        let is_built_in = cluster.catalog().kinds().any(|kind| kind.group == group);
-        if is_built_in || group.ends_with("metrics.k8s.io") {
+        if !is_wanted(group) {
             continue;
         }
 

@@ -54,7 +54,7 @@ pub struct Manifest {
     version: u32,
     /// The revision of the state.
     pub revision: u64,
-    /// The Kubernetes version of the release that wrote the backup.
+    /// The default Kubernetes version of the release that wrote the backup.
     pub kubernetes: String,
     /// Revisions and their times in milliseconds since 1970, which etcd's format has no place for.
     pub marks: Vec<(u64, u64)>,

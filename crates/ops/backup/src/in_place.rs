@@ -10,9 +10,10 @@ mod removed_pods;
 use std::sync::{Arc, OnceLock, Weak};
 
 use knarr_apiserver::Server;
+use knarr_apiserver_core::cluster_version::{self, Record, UNRECORDED};
 use knarr_etcd::EtcdServer;
 use knarr_json_core::{Value, json};
-use knarr_store::group::KNOWS_ADVANCE;
+use knarr_store::group::{KNOWS_ADVANCE, KNOWS_KUBERNETES_VERSION};
 use knarr_store::mvcc::{
     Command, Item, Keyspace, Op, Refusal, Restore, RevertPolicy, Revision, Txn, Version,
 };
@@ -38,7 +39,9 @@ pub const ENCRYPTED: &[u8] = b"k8s:enc:";
 pub const PREVIEW: &[u8] = b"preview\n";
 /// Keys that describe the present and are never rolled back: leases, nodes and their Pod ranges,
 /// API server addresses, and join tokens.
-const LIVE_PREFIXES: [&[u8]; 8] = [
+const LIVE_PREFIXES: [&[u8]; 9] = [
+    // The servers' announcements. The Kubernetes version is restored in a step of its own.
+    cluster_version::PREFIX.as_bytes(),
     b"/registry/leases/",
     b"/registry/masterleases/",
     b"/registry/minions/",
@@ -141,6 +144,7 @@ async fn revert(
 
     store.fresh().await?;
     refuse_too_new(server, store, then.revision())?;
+    refuse_unserved_version(server, store, &then)?;
 
     let mut rollback = Rollback { store, then, encryption, has_written: false };
     let (before, txns, planned_effect) = rollback.plan().await?;
@@ -214,11 +218,18 @@ impl Rollback<'_> {
             let now =
                 decrypted_state(items, keys.as_deref()).expect("a state is made of its own items");
             let revert = now.revert(&then, &Objects, max_bytes);
-            let effect = Effect::of(&revert, &now, &then);
+            let mut effect = Effect::of(&revert, &now, &then);
 
             let mut txns = removed_pods::annotate(&revert.txns, &now, max_bytes);
             txns.extend(revert.txns);
             kept_volumes::renew(&mut txns, jiff::Timestamp::now());
+
+            // It comes last, because the servers restart when it changes.
+            let records = Record::read(&now).ok().zip(Record::read(&then).ok());
+            if let Some(txn) = records.and_then(|(now, then)| now.restore(&then)) {
+                effect.add_kubernetes_version();
+                txns.push(txn);
+            }
             (now.revision(), txns, effect)
         };
         spawn_blocking(compare).await.map_err(|_| StoreError::Closed)
@@ -307,6 +318,25 @@ fn refuse_too_new(server: &EtcdServer, store: &Store, then: Revision) -> Result<
     )))
 }
 
+/// Refuses a target state whose Kubernetes version this release, or some member, cannot serve.
+fn refuse_unserved_version(
+    server: &EtcdServer,
+    store: &Store,
+    then: &Keyspace,
+) -> Result<(), Error> {
+    store.read(|now, _| Record::read(now)).map_err(Error::Restore)?;
+    let version = Record::read(then).map_err(Error::Restore)?.version;
+
+    let is_current = store.group().is_none() || server.agreed() >= Some(KNOWS_KUBERNETES_VERSION);
+    if is_current || version == UNRECORDED {
+        return Ok(());
+    }
+    Err(Error::Restore(format!(
+        "the target state has Kubernetes {version}: restoring it requires group version \
+         {KNOWS_KUBERNETES_VERSION} on all members; `knarr sites` lists those to upgrade"
+    )))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -315,6 +345,7 @@ mod tests {
     fn in_place_restore_keeps_current_nodes_and_join_credentials() {
         for key in [
             "minions/a",
+            "knarr:server:1",
             "csinodes/a",
             "leases/kube-node-lease/a",
             "secrets/kube-system/bootstrap-token-abcdef",

@@ -21,10 +21,11 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_api_core::KubernetesVersion;
 use knarr_yaml_core::{Document, decode_text, to_json};
 
 use crate::field::Field;
-pub use crate::nodes::image_warning;
+pub use crate::nodes::image_version;
 
 /// The size limit of a cluster file, in bytes. It is passed to child processes in a variable.
 pub const MAX_BYTES: usize = 100 << 10;
@@ -57,6 +58,8 @@ pub struct Translation {
     pub warnings: Vec<String>,
     /// The cluster's name, if knarr runs [`as_kind`].
     kind_name: Option<String>,
+    /// The version of the first node image that knarr has one for.
+    version: Option<KubernetesVersion>,
     /// The nodes whose taints a kubeadm patch sets.
     nodes_with_taints: Vec<usize>,
 }

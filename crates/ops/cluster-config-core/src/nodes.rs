@@ -3,9 +3,11 @@
 //! Nodes are numbered from 1, as `--per-node` does, with the control planes first.
 
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
+
+use knarr_api_core::KubernetesVersion;
 
 use crate::Translation;
 use crate::field::Field;
@@ -54,12 +56,21 @@ pub(crate) fn on_host(path: &str, mounts: &[Mount]) -> Option<String> {
     Some(format!("{}{rest}", mount.host.trim_end_matches('/')))
 }
 
-/// Why a node image has no effect; `None` for a stock image of knarr's minor version.
-pub fn image_warning(image: &str) -> Option<String> {
-    let version = format!("v1.{}", knarr_api_core::kubernetes_version!(minor));
-    let is_same = image.contains(&format!("kindest/node:{version}."))
-        || image.contains(&format!("rancher/k3s:{version}."));
-    (!is_same).then(|| format!("knarr has no node images, and runs Kubernetes {version}"))
+/// The Kubernetes version of a stock node image of kind or k3d.
+///
+/// # Errors
+/// Why any other image has no effect.
+pub fn image_version(image: &str) -> Result<KubernetesVersion, String> {
+    let is_of = |version: &KubernetesVersion| {
+        ["kindest/node", "rancher/k3s"]
+            .iter()
+            .any(|name| image.contains(&format!("{name}:v{version}.")))
+    };
+
+    KubernetesVersion::ALL.into_iter().find(is_of).ok_or_else(|| {
+        let versions = KubernetesVersion::ALL.map(|version| version.to_string()).join(" and ");
+        format!("knarr has no node images, and knows the stock ones of Kubernetes {versions}")
+    })
 }
 
 impl Translation {
@@ -88,8 +99,16 @@ impl Translation {
     }
 
     pub(crate) fn image(&mut self, field: &Field<'_>) {
-        if let Some(warning) = image_warning(&self.text(field).unwrap_or_default()) {
-            self.warn_if_set(field, &warning);
+        match (image_version(&self.text(field).unwrap_or_default()), self.version) {
+            (Err(why), _) => self.warn_if_set(field, &why),
+            (Ok(version), None) => {
+                self.version = Some(version);
+                self.set("emulated-version", version);
+            }
+            (Ok(version), Some(first)) if version != first => {
+                self.warn_if_set(field, &format!("all nodes run Kubernetes {first}"));
+            }
+            (Ok(_), Some(_)) => {}
         }
     }
 

@@ -38,6 +38,7 @@ use tracing::{info, warn};
 use crate::bootstrap::{self, NodeSettings};
 use crate::certificates::{self, Certificates, LocalNodes, Urls};
 use crate::cluster_info::{ClusterInfo, DOMAIN, server_ports};
+use crate::cluster_version::VersionCoordinator;
 use crate::credentials::CredentialSources;
 use crate::data_plane::DataPlane;
 use crate::kubelet::optional;
@@ -142,8 +143,7 @@ impl ControlPlane {
         sd_notify::waiting("waiting for quorum", storage::wait_for_group(&store, data)).await;
         *opened = Some(store.clone());
         let authority = catch_up(config, &store, authority).await?;
-        let pki_dir = knarr_os::paths::pki(data);
-        let ca_rotation = (pki_dir.clone(), rotation::phase(&pki_dir));
+        let ca_rotation = read_ca_rotation(data);
 
         let url = url_of(advertise);
         let endpoint = url_of(config.virtual_ip.unwrap_or(advertise));
@@ -155,7 +155,8 @@ impl ControlPlane {
         let sources = CredentialSources::new(config.apiserver.pki.clone(), certificates);
         let (credentials, initial_tls) = sources.load()?;
 
-        let server = new_api_server(config, &joined, credentials, port, &ranges).await?;
+        let (server, versions) =
+            new_api_server(config, &joined, credentials, port, &ranges).await?;
         restore_target.attach(&server);
         let (tls_sender, tls) = watch::channel(initial_tls);
         let mut tasks = serve(&server, config, listeners, &tls, &shutdown).await?;
@@ -175,7 +176,7 @@ impl ControlPlane {
         let interval = config.certificate_check_interval;
         tokio::spawn(sources.rotate_certificates(server.clone(), tls_sender, interval));
         tokio::spawn(config.apiserver.follow(Arc::downgrade(&server)));
-        version_skew::record_start(data, &ranges.services, &config.apiserver.files())?;
+        tasks.spawn(record_version(versions, &server, config, &ranges, shutdown).await?);
 
         info!(url, "API server ready");
         Ok(Self {
@@ -233,6 +234,7 @@ impl ControlPlane {
         extra: &[&str],
         shutdown: ShutdownSignal,
     ) {
+        let config = Config { features: self.server.features(), ..config };
         let manager =
             controller_manager::of_api_server(client_of(self.server.clone()), config, extra);
         self.tasks.spawn(knarr_controller_manager::run(manager, shutdown));
@@ -255,9 +257,12 @@ impl ControlPlane {
     /// etcd it is this process.
     pub async fn start_controllers(
         &mut self,
-        ControllersConfig { controllers, scheduling, addresses }: ControllersConfig,
+        ControllersConfig { mut controllers, mut scheduling, addresses }: ControllersConfig,
         shutdown: &ShutdownSignal,
     ) -> Result<(), Fatal> {
+        controllers.features = self.server.features();
+        scheduling.features = self.server.features();
+
         let identity = self.server.store().identity();
         let holder = format!("{SERVER_PREFIX}{:016x}_{:x}", identity.cluster, identity.member);
         let peers = match (self.server.store().is_shared(), self.server.store().group()) {
@@ -499,6 +504,12 @@ fn load_authority(config: &ControlPlaneConfig) -> Result<Option<Arc<Authority>>,
     Ok(authority.map(Arc::new))
 }
 
+fn read_ca_rotation(data: &Path) -> (PathBuf, Phase) {
+    let dir = knarr_os::paths::pki(data);
+    let phase = rotation::phase(&dir);
+    (dir, phase)
+}
+
 /// Catches up with what happened while this server was stopped: a copy of its store, and a CA
 /// rotation. Returns the current CA.
 async fn catch_up(
@@ -516,25 +527,50 @@ async fn catch_up(
     }
 }
 
+/// Builds the API server at the cluster's Kubernetes version.
 async fn new_api_server(
     config: &ControlPlaneConfig,
     opened: &OpenStore,
     credentials: Credentials,
     port: u16,
     ranges: &Ranges,
-) -> Result<Arc<Server>, Fatal> {
+) -> Result<(Arc<Server>, VersionCoordinator), Fatal> {
     let store = &opened.store;
+    recovery::check_service_range(store, &config.data_dir, &ranges.services)?;
     if let Some(file) = config.apiserver.missing_encryption_file() {
         storage::create_encryption_file(file, store)?;
     }
 
-    let loaded = config.apiserver.load(SocketAddr::new(config.advertise, port), ranges)?;
+    let mut versions = VersionCoordinator::new(store, config, port);
+    let version = versions.choose().await?;
+    process::export_version(version);
+
+    let loaded = config.apiserver.load(SocketAddr::new(config.advertise, port), ranges, version)?;
     let sites = opened.local_store.clone().map(socket::page);
     let server = Server::new(store.clone(), credentials, ServerConfig { sites, ..loaded }).await?;
     if config.apiserver.encrypts() && store.is_shared() {
         missed_rotation::check_encryption_keys(&server)?;
     }
-    Ok(server)
+
+    versions.confirm(&server).await?;
+    Ok((server, versions))
+}
+
+/// Completes a start at the served version. Returns the task that follows the cluster's.
+async fn record_version(
+    versions: VersionCoordinator,
+    server: &Arc<Server>,
+    config: &ControlPlaneConfig,
+    ranges: &Ranges,
+    shutdown: ShutdownSignal,
+) -> Result<impl Future<Output = ()> + use<>, Fatal> {
+    server.remove_surplus_rbac(&versions.record()?).await;
+
+    let version = server.features().version();
+    let files = config.apiserver.files();
+    version_skew::record_start(&config.data_dir, version, &ranges.services, &files)?;
+
+    Ok(versions.run(server.clone(), shutdown))
 }
 
 fn cluster_info(

@@ -33,7 +33,7 @@ use knarr_os::paths::NodePaths;
 use knarr_process::address::{default_source, host_name, source_for};
 use knarr_process::fatal::Fatal;
 use knarr_process::process::ShutdownSignal;
-use knarr_process::version::VERSION;
+use knarr_process::version::git_version;
 use knarr_process::{pid_file, state_format};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -135,6 +135,12 @@ pub struct JoinedNode {
     second_address: Option<IpAddr>,
     dns: DnsConfig,
     published: loopback::Config,
+}
+
+impl JoinedNode {
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
 }
 
 /// A node that has its certificates and configuration, and is not running yet.
@@ -597,7 +603,7 @@ pub(super) fn node_config(
         node_key: None,
         cloud: kubelet.cloud,
         standalone: None,
-        version: VERSION.to_owned(),
+        version: git_version(kubelet.features.version()),
         features: kubelet.features,
     };
     (config, kubelet.runtime)

@@ -13,10 +13,18 @@ use knarr_process::sd_notify;
 
 use crate::container_runtime::{ContainerRuntime, PodCgroups};
 use crate::kubelet::{NodeFacts, addresses, claim_dirs, node_config};
+use crate::server_version::{POLL, node_features};
 
 pub async fn run(settings: StandaloneSettings, shutdown: ShutdownSignal) -> Result<(), Fatal> {
-    let StandaloneSettings { name, credentials, standalone, assumes_systemd, node, kubelet } =
-        settings;
+    let StandaloneSettings {
+        name,
+        credentials,
+        standalone,
+        assumes_systemd,
+        feature_gates,
+        node,
+        mut kubelet,
+    } = settings;
     ranges::node_ips(&node.addresses)?;
     claim_dirs(&node.paths)?;
 
@@ -25,6 +33,9 @@ pub async fn run(settings: StandaloneSettings, shutdown: ShutdownSignal) -> Resu
         loaded = Credentials::load(credentials, &name) => loaded?,
         _ = stopped.wait_for(|shutdown| *shutdown) => return Ok(()),
     };
+
+    let client = credentials.client();
+    kubelet.features = node_features(&client, feature_gates, &node.paths.state, POLL).await?;
 
     let (address, second_address) = addresses(&node.addresses, &[], credentials.server())?;
     let facts = NodeFacts {
@@ -49,7 +60,7 @@ pub async fn run(settings: StandaloneSettings, shutdown: ShutdownSignal) -> Resu
 
     sd_notify::ready("The kubelet is running");
     tokio::spawn(sd_notify::watchdog_of_process());
-    let informers = Informers::new(credentials.client());
+    let informers = Informers::new(client);
     tokio::spawn(credentials.rotate([address].into_iter().chain(second_address).collect()));
     Ok(knarr_kubelet::run(config, cri, cgroups, informers, shutdown).await?)
 }

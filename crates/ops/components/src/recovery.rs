@@ -1,15 +1,20 @@
-//! Keeps a server from starting on a data directory that was restored incompletely, and from
-//! reusing revisions on one that was copied.
+//! Keeps a server from starting on a data directory that was restored incompletely or with another
+//! Service range, and from reusing revisions on one that was copied.
 
 use std::fs;
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::json::text;
+use knarr_json_core::Value;
 use knarr_process::fatal::Fatal;
 use knarr_process::parse::read_optional;
+use knarr_process::version_skew;
 use knarr_store::group::{KNOWS_ADVANCE, agreed};
-use knarr_store::mvcc::{Command, KeyRange};
+use knarr_store::mvcc::{Command, KeyRange, Revision};
 use knarr_store::{Clock as _, Store, SystemClock};
 use tracing::{info, warn};
 
@@ -19,6 +24,7 @@ pub const INCOMPLETE: &str = "restore-incomplete";
 pub const NEW_CA: &str = "new-ca";
 /// Every server with its own CA has written this key.
 pub(super) const NODE_CONFIG: &str = "/registry/configmaps/kube-system/knarr-node-config";
+const API_SERVICE: &str = "/registry/services/specs/default/kubernetes";
 
 /// The command that was interrupted while it created this data directory.
 pub fn interrupted(data: &Path) -> Result<Option<String>, Fatal> {
@@ -78,6 +84,30 @@ pub(crate) fn check_ca(data: &Path) -> Result<(), Fatal> {
         pki.join("ca.key").display(),
         pki.display(),
         permit.display()
+    )))
+}
+
+/// Refuses the first start on an imported store whose Services are in another range. Later starts
+/// compare the range with that of the last.
+pub(crate) fn check_service_range(
+    store: &Store,
+    data: &Path,
+    ranges: &[Cidr],
+) -> Result<(), Fatal> {
+    if store.is_shared() || version_skew::file(data).exists() {
+        return Ok(());
+    }
+
+    // A new store has no Service, and an encrypted one cannot be compared yet.
+    let stored = store.read(|state, _| state.get(API_SERVICE.as_bytes(), Revision(0)))?;
+    let service = stored.and_then(|kv| serde_json::from_slice::<Value>(&kv.value).ok());
+    let address = service.and_then(|it| text(&it, "/spec/clusterIP").parse::<IpAddr>().ok());
+
+    let is_outside = |address: &IpAddr| !ranges.iter().any(|range| range.contains(*address));
+    let Some(address) = address.filter(is_outside) else { return Ok(()) };
+    Err(Fatal(format!(
+        "--service-cluster-ip-range does not contain {address}, the cluster IP of the stored \
+         Service default/kubernetes: set it to the old cluster's range"
     )))
 }
 
@@ -141,7 +171,7 @@ pub(crate) async fn advance_if_copied(store: &Store, data: &Path) -> Result<(), 
 mod tests {
     use std::sync::Arc;
 
-    use knarr_store::mvcc::BUMP;
+    use knarr_store::mvcc::{BUMP, LeaseId, Op, Txn};
     use knarr_store::{RealDisk, StoreConfig};
 
     use super::*;
@@ -179,5 +209,21 @@ mod tests {
         assert!(advanced.0 > BUMP);
         advance_if_copied(&store, data).await.unwrap();
         assert_eq!(store.durable(), advanced);
+    }
+
+    #[tokio::test]
+    async fn first_start_needs_the_range_of_the_imported_services() {
+        let data = tempfile::tempdir().unwrap();
+        let store = Store::in_memory();
+        let check =
+            |range: &str| check_service_range(&store, data.path(), &[range.parse().unwrap()]);
+        check("10.43.0.0/16").unwrap();
+
+        let value = r#"{"spec": {"clusterIP": "10.96.0.1"}}"#.into();
+        let success = vec![Op::Put { key: API_SERVICE.into(), value, lease: LeaseId(0) }];
+        store.txn(Txn { success, ..Txn::default() }).await.unwrap();
+
+        check("10.96.0.0/12").unwrap();
+        assert!(check("10.43.0.0/16").unwrap_err().0.contains("does not contain 10.96.0.1"));
     }
 }

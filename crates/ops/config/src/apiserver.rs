@@ -9,12 +9,12 @@ use std::path::PathBuf;
 use std::sync::Weak;
 
 use knarr_api_core::ip::Cidr;
-use knarr_api_core::{Feature, Features};
+use knarr_api_core::{Feature, Features, KubernetesVersion};
 use knarr_apiserver::{EncryptionConfig, Server, ServerConfig};
 use knarr_apiserver_core::bootstrap::{AddOn, Scope};
 use knarr_apiserver_core::{Config, ExternalIps, Plugins, choose_plugins};
 use knarr_process::fatal::Fatal;
-use knarr_process::version::VERSION;
+use knarr_process::version::git_version;
 
 use crate::admission;
 use crate::audit::AuditFlags;
@@ -104,9 +104,16 @@ impl ApiServerLoader {
     }
 
     /// Reads and validates the files.
-    pub fn load(&self, advertise: SocketAddr, ranges: &Ranges) -> Result<ServerConfig, Fatal> {
-        crate::feature_gates::warn_of_ineffective(self.features);
-        runtime_config::warn_of_unserved(self.features);
+    pub fn load(
+        &self,
+        advertise: SocketAddr,
+        ranges: &Ranges,
+        version: KubernetesVersion,
+    ) -> Result<ServerConfig, Fatal> {
+        let features = self.features.at(version);
+        crate::feature_gates::warn_of_ineffective(features);
+        runtime_config::warn_of_unserved(features);
+
         let tokens = self.pki.token_policy();
         let (access, authentication) = self.access.read(&tokens.issuers)?;
         let (bootstrap, kubelet_address_types) = match &self.pki.existing {
@@ -117,7 +124,7 @@ impl ApiServerLoader {
         };
 
         let pipeline = Config {
-            version: VERSION.to_owned(),
+            version: git_version(version),
             tokens,
             bootstrap,
             disabled: self.disabled.clone(),
@@ -125,7 +132,7 @@ impl ApiServerLoader {
             advertise: advertise.to_string(),
             service_cidrs: ranges.services.clone(),
             node_ports: self.node_ports.clone(),
-            features: self.features,
+            features,
             verify_signature: knarr_apiserver::verify_signature,
             external_ips: ExternalIps {
                 allowed: self.allowed_external_ips.clone(),
@@ -143,8 +150,8 @@ impl ApiServerLoader {
             encryption: self.encryption(),
             authentication,
             max_requests_inflight: self.max_requests_inflight,
-            cbor: self.features.has(Feature::CborServingAndStorage),
-            response_compression: self.features.has(Feature::ApiResponseCompression),
+            cbor: features.has(Feature::CborServingAndStorage),
+            response_compression: features.has(Feature::ApiResponseCompression),
             sites: None,
         })
     }

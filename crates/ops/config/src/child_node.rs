@@ -9,10 +9,11 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
 /// Flags that `local::nodes` derives for each node, or that have another meaning in `knarr up`.
-const DERIVED: [&str; 20] = [
+const DERIVED: [&str; 21] = [
     "cluster-cidr",
     "component-bind-address",
     "config",
+    "emulated-version",
     "end-with-stdin",
     "former-node-name",
     "host-address",
@@ -138,7 +139,8 @@ mod tests {
         let Inherited { mut arguments, warnings } = inherited(
             "--cluster-dns 10.0.0.10,fd00::a --selinux --container-log-max-size -1 -v 2 \
              --stub-domain a=1.1.1.1,2.2.2.2 --stub-domain b=3.3.3.3 --eviction-hard= \
-             --feature-gates HPAScaleToZero=true --node-name a --secure-port 1 --nodes 2",
+             --feature-gates HPAScaleToZero=true --node-name a --secure-port 1 --nodes 2 \
+             --emulated-version 1.37",
         );
         arguments.sort();
 

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use knarr_api_core::KubernetesVersion;
 use knarr_api_core::ip::Cidr;
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_network_api_core::ip_pool::AddressRange;
@@ -49,6 +50,8 @@ pub struct ControlPlaneConfig {
     pub peer_urls: Vec<String>,
     pub etcd_endpoint: EtcdEndpoint,
     pub apiserver: ApiServerLoader,
+    /// The version to change the cluster to.
+    pub emulated_version: Option<KubernetesVersion>,
     pub certificate_check_interval: Duration,
     pub disabled: Vec<AddOn>,
 }
@@ -59,7 +62,8 @@ pub struct HostTasks {
     pub backups: Option<BackupSchedule>,
 }
 
-/// The configuration of the controller manager and the scheduler in a server's process.
+/// The configuration of the controller manager and the scheduler in a server's process. They get
+/// that server's features when they start.
 pub struct ControllersConfig {
     pub controllers: knarr_reconcile_core::Config,
     pub scheduling: knarr_scheduler_core::Configuration,
@@ -156,6 +160,7 @@ impl ServerFlags {
             peer_urls: self.backend.peer_urls().collect(),
             etcd_endpoint: self.etcd.endpoint(),
             apiserver: ApiServerLoader::new(self, existing),
+            emulated_version: self.feature_gates.emulated_version,
             certificate_check_interval: self.certificate_check_interval,
             disabled: self.add_ons.disabled(),
         })

@@ -1,5 +1,5 @@
-//! `--feature-gates`, for every component: a gate of upstream's is switchable, or is accepted only
-//! with the value that describes knarr ([`FeatureGate`]).
+//! `--feature-gates` and `--emulated-version`, for every component. A gate of upstream's is
+//! switchable, or is accepted only with the value that describes knarr ([`FeatureGate`]).
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
@@ -7,13 +7,16 @@ use knarr_api_core::{Feature, FeatureGate, Features, GateState, KubernetesVersio
 use tracing::warn;
 
 const ID: &str = "feature_gates";
+const VERSION_ID: &str = "emulated_version";
 
-/// The value of `--feature-gates`. Several flag groups of a command may flatten it; they share one
-/// flag.
+/// The values of `--feature-gates` and `--emulated-version`. Several flag groups of a command may
+/// flatten it; they share the flags.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FeatureGates {
     /// The settings, at the default version. [`Features::at`] moves them to the cluster's.
     pub enabled: Features,
+    /// For a server, a request to change the cluster's version; for other components, a limit.
+    pub emulated_version: Option<KubernetesVersion>,
 }
 
 impl FeatureGates {
@@ -33,7 +36,8 @@ impl Args for FeatureGates {
         let more = "Other gates of Kubernetes are accepted with the value that knarr implements.";
         let arg = Arg::new(ID).long("feature-gates").value_name("NAME=BOOL").value_delimiter(',');
         let arg = arg.help(help).long_help(format!("{help}.\n\nSwitchable: {names}. {more}"));
-        command.arg(arg.action(ArgAction::Append).value_parser(parse).help_heading("Features"))
+        let gates = arg.action(ArgAction::Append).value_parser(parse).help_heading("Features");
+        command.arg(version_flag()).arg(gates)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -46,18 +50,46 @@ impl FromArgMatches for FeatureGates {
         let entries = matches.get_many::<Entry>(ID).into_iter().flatten().flatten();
         let enabled =
             entries.fold(Features::default(), |features, (gate, on)| features.with(*gate, *on));
-        if enabled.ineffective_gates().any(|gate| gate == Feature::ClusterTrustBundleProjection) {
+        let emulated_version =
+            matches.get_one::<Option<KubernetesVersion>>(VERSION_ID).copied().flatten();
+
+        let mut ineffective = enabled.at(emulated_version.unwrap_or_default()).ineffective_gates();
+        if ineffective.any(|gate| gate == Feature::ClusterTrustBundleProjection) {
             let message =
                 "--feature-gates: ClusterTrustBundleProjection needs ClusterTrustBundle=true";
             return Err(clap::Error::raw(ErrorKind::ValueValidation, message));
         }
-        Ok(Self { enabled })
+        Ok(Self { enabled, emulated_version })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         *self = Self::from_arg_matches(matches)?;
         Ok(())
     }
+}
+
+fn version_flag() -> Arg {
+    let versions = KubernetesVersion::ALL.map(|version| version.to_string()).join(" or ");
+    let help = format!("Kubernetes version, {versions} [default: the cluster's]");
+    let more = format!(
+        "On a server, it changes the cluster's version once all servers can serve it. A new \
+         cluster has {}. Other components follow their API server, up to this version.",
+        KubernetesVersion::DEFAULT
+    );
+
+    let arg = Arg::new(VERSION_ID).long("emulated-version").value_name("VERSION");
+    let arg = arg.long_help(format!("{help}.\n\n{more}")).help(help);
+    arg.value_parser(parse_version).help_heading("Features")
+}
+
+/// Parses `[kube=]VERSION`. An empty value is the same as none.
+fn parse_version(text: &str) -> Result<Option<KubernetesVersion>, String> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+
+    let version = text.strip_prefix("kube=").unwrap_or(text).parse::<KubernetesVersion>();
+    version.map(Some).map_err(|error| error.to_string())
 }
 
 /// Logs the gates that `--feature-gates` enables and the cluster's version does not have.
@@ -160,6 +192,14 @@ mod tests {
     }
 
     #[test]
+    fn emulated_version_has_upstream_syntax() {
+        assert_eq!(parse_version("1.37"), Ok(Some(KubernetesVersion::V1_37)));
+        assert_eq!(parse_version("kube=1.36"), Ok(Some(KubernetesVersion::V1_36)));
+        assert_eq!(parse_version(""), Ok(None));
+        assert!(parse_version("1.35").is_err() && parse_version("wardle=1.37").is_err());
+    }
+
+    #[test]
     fn every_component_accepts_feature_gates() {
         let parse = |command: &str, gates: &str| {
             knarr::check_arguments(format!("knarr {command} --feature-gates {gates}").split(' '))
@@ -176,6 +216,9 @@ mod tests {
         ] {
             assert!(parse(command, "PodCertificateRequest=true").is_ok(), "{command}");
             assert!(parse(command, "ClusterTrustBundleProjection=true").is_err(), "{command}");
+
+            let at_1_37 = "ClusterTrustBundleProjection=true --emulated-version kube=1.37";
+            assert!(parse(command, at_1_37).is_ok(), "{command}");
         }
 
         let gates = "ClusterTrustBundle=true,PodCertificateRequest=true,ClusterTrustBundle=false";

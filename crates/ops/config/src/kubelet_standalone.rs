@@ -12,6 +12,7 @@ use knarr_os::paths::NodePaths;
 use knarr_process::address::host_name;
 use knarr_process::fatal::Fatal;
 
+use crate::feature_gates::FeatureGates;
 use crate::host_network::HostNetworkFlags;
 use crate::kubelet::NodeFlags;
 use crate::node::{KubeletSettings, NodeSettings};
@@ -98,6 +99,7 @@ pub struct StandaloneSettings {
     pub credentials: CredentialSettings,
     pub standalone: StandaloneConfig,
     pub assumes_systemd: bool,
+    pub feature_gates: FeatureGates,
     pub node: NodeSettings,
     pub kubelet: KubeletSettings,
 }
@@ -137,6 +139,7 @@ impl KubeletFlags {
                 healthz: (healthz.port() != 0).then_some(healthz),
             },
             assumes_systemd: self.cgroup_driver == "systemd",
+            feature_gates: self.node.feature_gates,
             node: NodeSettings { paths, ..self.node.settings() },
             kubelet: self.node.kubelet(self.node.credential_providers.read()?)?,
         })

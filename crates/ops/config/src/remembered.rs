@@ -16,11 +16,13 @@ use serde::{Deserialize, Serialize};
 use crate::settings::is_secret_flag;
 
 pub const FILE: &str = "flags.json";
-/// Flags that select the cluster, or apply to one start.
-pub(crate) const ONE_OFF: [&str; 16] = [
+/// Flags that select the cluster, or apply to one start. The store keeps the Kubernetes version: a
+/// remembered request would undo a restore, or take effect long after it was refused.
+pub(crate) const ONE_OFF: [&str; 17] = [
     "background",
     "data-dir",
     "detach",
+    "emulated-version",
     "force-new-cluster",
     "forget",
     "help",

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Command, Subcommand};
 use knarr_api_core::json::text;
 use knarr_api_core::{Catalog, ObjectKey};
+use knarr_apiserver_core::cluster_version::{Record, UNRECORDED};
 use knarr_apiserver_core::{Config, bootstrap, uid};
 use knarr_components::storage::random_bytes;
 use knarr_config::settings::Settings;
@@ -129,7 +130,13 @@ pub fn run(flags: ImportFlags, mut root: Command) -> Result<(), Fatal> {
     let store = new_store::effect(&items, &flags.data_dir)?;
     plan.check()?;
     let mut findings = Findings::new(&plan, report);
-    prediction::predict(&root, &plan, &datastore, &mut findings);
+
+    let version = Record::read(&new_store::state(items.clone())?).map_err(Fatal)?.version;
+    let note = format!(
+        "The cluster serves Kubernetes {version}, as its Nodes are newer than {UNRECORDED}"
+    );
+    findings.add(Section::Notes, (version != UNRECORDED).then_some(note));
+    prediction::predict(&root, &plan, &datastore, version, &mut findings);
 
     if flags.confirm.confirm(&format!("{store}{findings}"), Unattended::Refuse)? {
         new_store::begin(&flags.data_dir, "import k3s")?;

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::Command;
-use knarr_api_core::Kind;
 use knarr_api_core::json::text;
+use knarr_api_core::{Kind, KubernetesVersion};
 use knarr_apiserver::{AuthenticationConfig, Credentials, Server, ServerConfig};
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::{Client, discovery};
@@ -65,12 +65,13 @@ pub(super) fn predict(
     root: &Command,
     plan: &Plan<'_>,
     datastore: &Datastore,
+    version: KubernetesVersion,
     findings: &mut Findings,
 ) {
     // The components would log as if they were starting.
     let result = with_default(NoSubscriber::new(), || {
         let stage = Stage::new(plan)?;
-        let (loaded, errors) = start::check(root, plan, &stage);
+        let (loaded, errors) = start::check(root, plan, &stage, version);
         findings.add(Section::StopsStart, errors);
         let loaded = loaded.ok_or_else(|| Fatal("the server does not start".to_owned()))?;
 

@@ -12,6 +12,7 @@ use std::process::{Child, Stdio};
 use std::sync::Arc;
 
 use clap::{Command, FromArgMatches as _};
+use knarr_api_core::KubernetesVersion;
 use knarr_apiserver::{Credentials, ServerConfig};
 use knarr_components::certificates::{Certificates, LocalNodes, Urls};
 use knarr_components::cluster_info::server_ports;
@@ -146,6 +147,7 @@ pub(super) fn check(
     root: &Command,
     plan: &Plan<'_>,
     stage: &Stage,
+    version: KubernetesVersion,
 ) -> (Option<Loaded>, Vec<String>) {
     let (mut arguments, mut errors) = up_arguments(root, &stage.path(&plan.root.join(CONFIG)));
     arguments.retain(|argument| !PLACES.iter().any(|flag| argument.starts_with(flag)));
@@ -156,7 +158,8 @@ pub(super) fn check(
     let loaded = without_failures(arguments, &mut errors, |arguments| {
         let matches = up.clone().try_get_matches_from(dir_flags.iter().chain(arguments));
         let flags = matches.and_then(|matches| UpFlags::from_arg_matches(&matches));
-        load(flags.map_err(|error| usage(&error))?).map_err(|Fatal(error)| Failure::Setting(error))
+        load(flags.map_err(|error| usage(&error))?, version)
+            .map_err(|Fatal(error)| Failure::Setting(error))
     });
     (loaded, errors.iter().map(|error| stage.unstaged(error)).collect())
 }
@@ -168,7 +171,7 @@ fn usage(error: &clap::Error) -> Failure {
 }
 
 /// The steps of `knarr up` that read settings and their files, without those that use the machine.
-fn load(flags: UpFlags) -> Result<Loaded, Fatal> {
+fn load(flags: UpFlags, imported: KubernetesVersion) -> Result<Loaded, Fatal> {
     let server = &flags.server;
     let node = &flags.node;
     flags.check_node_numbers()?;
@@ -182,14 +185,16 @@ fn load(flags: UpFlags) -> Result<Loaded, Fatal> {
     let (credentials, _) =
         CredentialSources::new(config.apiserver.pki.clone(), Some(certificates)).load()?;
     let advertise = SocketAddr::new(config.advertise, server.secure_port);
-    let apiserver = config.apiserver.load(advertise, &ranges)?;
+    let version = config.emulated_version.unwrap_or(imported);
+    let apiserver = config.apiserver.load(advertise, &ranges, version)?;
 
     kubelet::node_name(node.node_name.as_deref(), None, &node.paths().state)?;
     ranges::node_ips(&node.node_ip)?;
     if !node.node_ip.is_empty() {
         kubelet::addresses(&node.node_ip, &ranges.pods, "")?;
     }
-    let kubelet = node.kubelet(node.credential_providers.read()?)?;
+    let mut kubelet = node.kubelet(node.credential_providers.read()?)?;
+    kubelet.features = kubelet.features.at(version);
 
     let gateway = server.gateway.settings(&node.node_ip)?;
     let mut reserved = server_ports(&config, &LocalNodes::default(), server.secure_port, &[]);

@@ -159,6 +159,7 @@ impl FirstNode<'_> {
         let joined = bootstrap.join().await?;
 
         let mut kubelet = flags.node_flags(1).kubelet(self.providers.clone())?;
+        kubelet.features = kubelet.features.at(self.plane.server.features().version());
         if !self.plane.server.store().is_shared() {
             let grace_period = flags.server.controllers.node_monitor_grace_period;
             kubelet.lease_interval = lone_lease_interval(grace_period);

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use knarr_api_core::KubernetesVersion;
 use knarr_apiserver_core::PLATFORM;
-use knarr_metrics::{component, set};
+use knarr_metrics::{component, retain, set};
 use rustix::process::{Pid, Resource, Rlimit, WaitOptions, getrlimit, setrlimit, waitpid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
 use signal_hook::flag;
@@ -231,7 +232,7 @@ fn run_with_exec(
     let is_in_exec = Arc::new(AtomicBool::new(false));
 
     raise_open_files_limit();
-    export_build_info();
+    export_version(KubernetesVersion::DEFAULT);
 
     let children = inherited_children();
     let runtime = build_runtime()?;
@@ -296,10 +297,15 @@ async fn signal_shutdown(
     std::future::pending::<()>().await;
 }
 
-fn export_build_info() {
-    let minor = knarr_api_core::kubernetes_version!(minor).to_string();
-    let labels = [super::version::VERSION, "1", &minor, "", "rustc", "", "clean", "", PLATFORM];
+/// Shows the Kubernetes version of this process in its metrics and z-pages.
+pub fn export_version(version: KubernetesVersion) {
+    let git_version = super::version::git_version(version);
+    let minor = version.minor().to_string();
+    let labels = [git_version.as_str(), "1", &minor, "", "rustc", "", "clean", "", PLATFORM];
+
+    retain(component::kubernetes_build_info, |_| false);
     set(component::kubernetes_build_info, &labels, 1.0);
+    knarr_metrics::set_version(version);
 }
 
 /// Returns free memory to the system, and reaps the inherited `children`. Never returns.

@@ -3,8 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use knarr_api_core::KubernetesVersion;
 use knarr_api_core::ip::Cidr;
 use knarr_apiserver_core::Method;
+use knarr_apiserver_core::cluster_version::{minor_of, nearest};
 use knarr_client::Client;
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
@@ -13,7 +15,6 @@ use crate::fatal::Fatal;
 use crate::parse::read_optional;
 use crate::state_file;
 use crate::state_format;
-use crate::version::KUBERNETES;
 
 /// A kubelet may be this many minor versions behind its API server.
 const NODE_SKEW: u32 = 3;
@@ -23,12 +24,13 @@ pub fn file(data: &Path) -> PathBuf {
     data.join("last-start.json")
 }
 
-/// The minor version in `v1.36.2+knarr0.1.0`.
-fn minor(version: &str) -> Option<u32> {
-    version.trim_start_matches('v').strip_prefix("1.")?.split(['.', '+', '-']).next()?.parse().ok()
+/// The version that this binary would run beside, or on the state of, a release.
+fn own_version_for(release: &str) -> KubernetesVersion {
+    minor_of(release).map(nearest).unwrap_or_default()
 }
 
-/// Rejects a downgrade, a skipped minor version, and a changed Service range.
+/// Rejects a changed Service range, and a cluster whose version this binary reaches only by a
+/// downgrade or by skipping a minor version.
 pub fn check(data: &Path, services: &[Cidr]) -> Result<(), Fatal> {
     state_format::check(data)?;
     let Some(text) = read_optional(&file(data))? else { return Ok(()) };
@@ -44,7 +46,8 @@ pub fn check(data: &Path, services: &[Cidr]) -> Result<(), Fatal> {
     })?;
 
     let previous_version = record["version"].as_str().unwrap_or_default();
-    check_upgrade(previous_version, KUBERNETES).map_err(|reason| {
+    let own_version = own_version_for(previous_version);
+    check_upgrade(previous_version, own_version.release()).map_err(|reason| {
         Fatal(format!(
             "the state in {} was written by Kubernetes {previous_version}: {reason}",
             data.display()
@@ -69,17 +72,23 @@ pub fn files(data: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(knarr_json_core::from_value(last["files"].clone()).unwrap_or_default())
 }
 
-/// Records the version and Service range for [`check`], and the configuration files for backups.
-pub fn record_start(data: &Path, services: &[Cidr], files: &[PathBuf]) -> Result<(), Fatal> {
+/// Records the served version and the Service range for [`check`], and the configuration files for
+/// backups.
+pub fn record_start(
+    data: &Path,
+    version: KubernetesVersion,
+    services: &[Cidr],
+    files: &[PathBuf],
+) -> Result<(), Fatal> {
     let range = services.first().map(ToString::to_string);
     let files: Vec<_> = files.iter().map(|file| file.to_string_lossy()).collect();
-    let text = json!({"version": KUBERNETES, "services": range, "files": files}).to_string();
+    let text = json!({"version": version.release(), "services": range, "files": files}).to_string();
     Ok(state_file::update_public(&file(data), text.as_bytes())?)
 }
 
 /// A control plane goes up by one minor version at a time, and never down.
 fn check_upgrade(before: &str, now: &str) -> Result<(), String> {
-    let (Some(old), Some(new)) = (minor(before), minor(now)) else { return Ok(()) };
+    let (Some(old), Some(new)) = (minor_of(before), minor_of(now)) else { return Ok(()) };
     if new < old {
         return Err(format!(
             "downgrading to {now} is not supported; use a knarr for v1.{old}, or restore a backup \
@@ -97,13 +106,20 @@ fn check_upgrade(before: &str, now: &str) -> Result<(), String> {
 }
 
 /// Rejects a node version that the API server does not support. The first of the `configs` that
-/// may read `/version` is used; if none may, the check is skipped with a warning.
-pub async fn check_node(configs: &[Kubeconfig]) -> Result<(), Fatal> {
+/// may read `/version` is used; if none may, the check is skipped with a warning. `limit` is the
+/// node's `--emulated-version`.
+pub async fn check_node(
+    configs: &[Kubeconfig],
+    limit: Option<KubernetesVersion>,
+) -> Result<(), Fatal> {
+    let limit = limit.unwrap_or(KubernetesVersion::LATEST);
+
     let mut last_error = String::new();
     for config in configs {
         match server_version(config).await {
             Ok(version) => {
-                return check_skew(&version, KUBERNETES).map_err(|reason| {
+                let node = own_version_for(&version).min(limit);
+                return check_skew(&version, node.release()).map_err(|reason| {
                     Fatal(format!("the API server {} runs {version}: {reason}", config.server))
                 });
             }
@@ -124,7 +140,7 @@ async fn server_version(config: &Kubeconfig) -> Result<String, String> {
 }
 
 fn check_skew(server: &str, node: &str) -> Result<(), String> {
-    let (Some(server_minor), Some(node_minor)) = (minor(server), minor(node)) else {
+    let (Some(server_minor), Some(node_minor)) = (minor_of(server), minor_of(node)) else {
         return Ok(());
     };
 
@@ -166,6 +182,18 @@ mod tests {
     }
 
     #[test]
+    fn state_of_every_served_version_is_accepted_and_a_newer_one_is_not() {
+        let data = tempfile::tempdir().unwrap();
+        for version in KubernetesVersion::ALL {
+            record_start(data.path(), version, &[], &[]).unwrap();
+            check(data.path(), &[]).unwrap();
+        }
+
+        std::fs::write(file(data.path()), r#"{"version": "v1.99.0"}"#).unwrap();
+        assert!(check(data.path(), &[]).unwrap_err().0.contains("downgrading"));
+    }
+
+    #[test]
     fn changed_service_cidr_is_rejected() {
         let dir = tempfile::tempdir().expect("a folder");
         let ranges = |texts: &[&str]| -> Vec<Cidr> {
@@ -173,7 +201,7 @@ mod tests {
         };
         let first = ranges(&["10.43.0.0/16"]);
         check(dir.path(), &first).expect("nothing was there");
-        record_start(dir.path(), &first, &[]).expect("written");
+        record_start(dir.path(), KubernetesVersion::DEFAULT, &first, &[]).expect("written");
         check(dir.path(), &first).expect("the same");
         check(dir.path(), &ranges(&["10.43.0.0/16", "fd43::/108"])).expect("one more family");
         let refused = check(dir.path(), &ranges(&["10.50.0.0/16"])).expect_err("another").0;

@@ -45,7 +45,8 @@ impl Versions {
     /// * 1 – all that there was before members agreed on a version;
     /// * 2 – the command that has revisions go on from a newer one;
     /// * 3 – the message that carries a member's state hash;
-    /// * 4 – the authors of transactions, in the log and in snapshots.
+    /// * 4 – the authors of transactions, in the log and in snapshots; servers follow the
+    ///   cluster's Kubernetes version.
     pub const OWN: Self = Self { oldest: 1, newest: 4 };
 
     /// Checks that the member supports the group's version, if it has agreed on one.

@@ -94,7 +94,7 @@ pub enum StoreError {
          sites`"
     )]
     Corrupt,
-    /// The membership or leadership change is not allowed.
+    /// The servers' shared state does not allow the change, as of the membership or the leader.
     #[error("{0}")]
     Group(Arc<str>),
     /// Encryption failed; the value is never written unencrypted.

@@ -66,6 +66,12 @@ impl Effect {
         effect
     }
 
+    /// Records that the cluster's Kubernetes version changes.
+    pub(super) fn add_kubernetes_version(&mut self) {
+        self.changed += 1;
+        self.resources.entry("Kubernetes version".to_owned()).or_default()[CHANGED_COLUMN] += 1;
+    }
+
     /// Records what the replacement of a stored PersistentVolume means for its data.
     fn add_volume(&mut self, current: Option<&[u8]>, restored: Option<&[u8]>) {
         let restored_directory = restored.and_then(directory);

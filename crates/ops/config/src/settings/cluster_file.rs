@@ -97,7 +97,8 @@ impl ClusterFile {
                 continue;
             }
 
-            let is_allowed = key == "wait" || (key != "config" && !ONE_OFF.contains(&key));
+            let is_allowed = matches!(key, "wait" | "emulated-version")
+                || (key != "config" && !ONE_OFF.contains(&key));
             let added = match flag(up, key) {
                 Some(flag) if is_allowed => add(&mut flags, flag, value),
                 _ => Err("not supported; remove it".to_owned()),

@@ -15,6 +15,8 @@ pub const KNOWS_ADVANCE: u32 = 2;
 pub const KNOWS_HASHES: u32 = 3;
 /// The first cluster version that supports [`Command::Authored`].
 pub const KNOWS_AUTHORS: u32 = 4;
+/// The first cluster version whose servers follow the Kubernetes version in the store.
+pub const KNOWS_KUBERNETES_VERSION: u32 = 4;
 /// The prefix of the settings that record members' names and addresses, by id.
 pub const MEMBERS: &str = "members/";
 /// The prefix of the settings that mark members whose removal was requested, by id. A marked

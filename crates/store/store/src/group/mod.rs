@@ -41,8 +41,8 @@ use knarr_raft_core::{EpochStart, Loss, MemberId, MemberStatus, Members, ReadMod
 
 pub(crate) use epoch::is_promotion_record;
 pub use epoch::{
-    KNOWS_ADVANCE, KNOWS_AUTHORS, KNOWS_HASHES, LEAVING, MEMBERS, VERSION, agreed, former_members,
-    promoted_after, recorded_ids, setting_key,
+    KNOWS_ADVANCE, KNOWS_AUTHORS, KNOWS_HASHES, KNOWS_KUBERNETES_VERSION, LEAVING, MEMBERS,
+    VERSION, agreed, former_members, promoted_after, recorded_ids, setting_key,
 };
 pub(crate) use member::Member;
 pub(crate) use purge::committed;
