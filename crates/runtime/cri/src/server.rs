@@ -542,7 +542,7 @@ impl GrpcImages {
 }
 
 /// Encodes a file system, and measures its usage if the runtime left that out.
-async fn measured(mut usage: FilesystemUsage) -> Result<wire::FilesystemUsage, Status> {
+async fn with_measured_usage(mut usage: FilesystemUsage) -> Result<wire::FilesystemUsage, Status> {
     if usage.used_bytes.is_none() {
         let dir = usage.fs_id.mountpoint.clone();
         let used =
@@ -630,9 +630,9 @@ impl image_service_server::ImageService for GrpcImages {
     ) -> Answer<wire::ImageFsInfoResponse> {
         let info = self.upgrade()?.image_fs_info().await.map_err(refused)?;
 
-        let image_filesystems = vec![measured(info.images).await?];
+        let image_filesystems = vec![with_measured_usage(info.images).await?];
         let container_filesystems = match info.containers {
-            Some(usage) => vec![measured(usage).await?],
+            Some(usage) => vec![with_measured_usage(usage).await?],
             None => Vec::new(),
         };
         Ok(Response::new(wire::ImageFsInfoResponse { image_filesystems, container_filesystems }))
