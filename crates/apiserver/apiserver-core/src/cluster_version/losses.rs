@@ -14,6 +14,7 @@ use knarr_apiserver_context_core::convert::is_stored_version;
 use knarr_apiserver_context_core::object::{Snapshot, key_of, tree};
 use knarr_json_core::Value;
 use knarr_mvcc_core::KeyRange;
+use knarr_pod_api_core::sysctl;
 use knarr_schema_core::{Field, Schema, Shape, TypeId};
 use memchr::memmem;
 
@@ -220,6 +221,8 @@ impl Comparison {
             let turned_off = gates(field).filter_map(feature).find(|it| self.is_turned_off(*it));
             if !is_known || turned_off.is_some() {
                 found.push(LostField { path, is_lost: differs_from_default(turned_off) });
+            } else if field.name == "sysctls" && self.is_turned_off(Feature::SafeTcpSendSysctls) {
+                found.push(LostField { path, is_lost: has_tcp_send_sysctl });
             } else if let Some(inner) = inner_type(&field.shape, &mut path)
                 && !outer.contains(&inner)
             {
@@ -247,6 +250,17 @@ fn differs_from_default(gate: Option<Feature>) -> fn(&Value) -> bool {
         Some(Feature::MaxUnavailableStatefulSet) => |value| value.as_i64() != Some(1),
         _ => |value| !matches!(value, Value::Null | Value::Bool(false)),
     }
+}
+
+/// Whether a Pod's sysctls have one that a kubelet rejects without `SafeTcpSendSysctls`.
+fn has_tcp_send_sysctl(sysctls: &Value) -> bool {
+    let with = Features::of(KubernetesVersion::LATEST);
+    let without = with.with(Feature::SafeTcpSendSysctls, false);
+
+    sysctls.as_array().into_iter().flatten().any(|entry| {
+        let name = sysctl::normalized(entry["name"].as_str().unwrap_or_default());
+        sysctl::is_safe(&name, with) && !sysctl::is_safe(&name, without)
+    })
 }
 
 /// The struct that a field holds, alone or in lists and maps. Adds the steps to it to `path`.
@@ -283,6 +297,10 @@ mod tests {
         json!({"spec": {"volumes": [{"name": "a"}, {"projected": {"sources": [source]}}]}})
     }
 
+    fn pod_with_sysctl(name: &str) -> Value {
+        json!({"spec": {"securityContext": {"sysctls": [{"name": name, "value": "1"}]}}})
+    }
+
     fn stateful_set(max_unavailable: Value) -> Value {
         json!({"spec": {"updateStrategy": {"rollingUpdate": {"maxUnavailable": max_unavailable}}}})
     }
@@ -292,6 +310,7 @@ mod tests {
         let losses = going_back(Features::default());
         let certificate = pod_with(json!({"podCertificate": {"signerName": "a.io/b"}}));
         let bundle = pod_with(json!({"clusterTrustBundle": {"path": "ca"}}));
+        let tuned = pod_with_sysctl("net/ipv4/tcp_notsent_lowat");
 
         for (key, object, expected) in [
             ("devicetaintrules/a", json!({}), "DeviceTaintRule a (its kind is not served)"),
@@ -300,6 +319,7 @@ mod tests {
             ("storageversionmigrations/a", json!({}), "StorageVersionMigration a (its kind"),
             ("pods/n/a", certificate, "Pod n/a (spec.volumes.projected.sources.podCertificate)"),
             ("deployments/n/a", json!({"spec": {"template": bundle}}), ".clusterTrustBundle)"),
+            ("daemonsets/n/a", json!({"spec": {"template": tuned}}), "securityContext.sysctls)"),
             ("statefulsets/n/a", stateful_set(json!("50%")), ".maxUnavailable)"),
             ("horizontalpodautoscalers/n/a", json!({"spec": {"minReplicas": 0}}), ".minReplicas)"),
             ("csidrivers/a", json!({"spec": {"preventPodSchedulingIfMissing": true}}), "Missing)"),
@@ -317,6 +337,8 @@ mod tests {
         for (key, object) in [
             ("clustertrustbundles/kubernetes.io:kube-apiserver-serving:1a", json!({})),
             ("pods/n/a", pod_with(json!({"secret": {"name": "podCertificate"}}))),
+            ("pods/n/a", pod_with_sysctl("net.ipv4.tcp_rmem")),
+            ("pods/n/a", pod_with_sysctl("net.core.somaxconn")),
             ("statefulsets/n/a", stateful_set(json!(1))),
             ("csidrivers/a", json!({"spec": {"preventPodSchedulingIfMissing": false}})),
             ("csinodes/a", json!({"status": {}})),
