@@ -17,7 +17,6 @@ use knarr_backup::volumes::{self, Warnings};
 use knarr_config::backup::{EncryptFlags, S3Flags};
 use knarr_os::clock::now;
 use knarr_process::fatal::Fatal;
-use knarr_process::version::KUBERNETES;
 use knarr_process::{process, version_skew};
 use knarr_store::mvcc::KeyRange;
 use knarr_store::{EtcdSnapshot, Past};
@@ -258,7 +257,8 @@ fn write(
     }
     volumes.iter().try_for_each(|volume| volumes::save(&mut writer, volume, &mut warnings))?;
 
-    manifest.kubernetes = KUBERNETES.to_owned();
+    let version = version_skew::last_version(&flags.data_dir)?.unwrap_or_default();
+    manifest.kubernetes = version.release().to_owned();
     manifest.volumes = volumes.to_vec();
     writer.finish(manifest)?;
     Ok(warnings)

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use knarr_config::named_clusters::Cluster;
 use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
-use knarr_process::version::VERSION;
+use knarr_process::version::git_version;
+use knarr_process::version_skew;
 
 use super::clusters::{nodes, root_dir};
 use super::{Kind, display_version};
@@ -37,10 +38,11 @@ fn export(cluster: &Cluster, dir: &Path) -> io::Result<()> {
     fs::write(dir.join("kind-version.txt"), display_version())?;
     copy(&NodePaths::new(&root_dir(cluster)).log, &dir.join("knarr.log"))?;
 
+    let version = git_version(version_skew::last_version(&cluster.dir())?.unwrap_or_default());
     for (name, node) in nodes(cluster) {
         let dir = dir.join(name);
         fs::create_dir_all(dir.join("containers"))?;
-        fs::write(dir.join("kubernetes-version.txt"), VERSION)?;
+        fs::write(dir.join("kubernetes-version.txt"), &version)?;
         copy_tree(&node.logs, &dir.join("pods"))?;
 
         // The links of a rootless node do not resolve on the host.

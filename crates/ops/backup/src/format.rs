@@ -54,7 +54,7 @@ pub struct Manifest {
     version: u32,
     /// The revision of the state.
     pub revision: u64,
-    /// The default Kubernetes version of the release that wrote the backup.
+    /// The Kubernetes version of the last start, or else the default. Only for information.
     pub kubernetes: String,
     /// Revisions and their times in milliseconds since 1970, which etcd's format has no place for.
     pub marks: Vec<(u64, u64)>,

@@ -72,6 +72,13 @@ pub fn files(data: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(knarr_json_core::from_value(last["files"].clone()).unwrap_or_default())
 }
 
+/// The version that the last start served; `None` if there is no readable record of it.
+pub fn last_version(data: &Path) -> std::io::Result<Option<KubernetesVersion>> {
+    let text = read_optional(&file(data))?.unwrap_or_default();
+    let last: Value = serde_json::from_str(&text).unwrap_or_default();
+    Ok(last["version"].as_str().and_then(|version| version.parse().ok()))
+}
+
 /// Records the served version and the Service range for [`check`], and the configuration files for
 /// backups.
 pub fn record_start(
@@ -187,6 +194,7 @@ mod tests {
         for version in KubernetesVersion::ALL {
             record_start(data.path(), version, &[], &[]).unwrap();
             check(data.path(), &[]).unwrap();
+            assert_eq!(last_version(data.path()).unwrap(), Some(version));
         }
 
         std::fs::write(file(data.path()), r#"{"version": "v1.99.0"}"#).unwrap();
