@@ -5,6 +5,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_api_core::{Features, KubernetesVersion};
 use knarr_json_core::Value;
 use knarr_scheduler_core::{
     Configuration, DEFAULT_SCHEDULER, Kind, NodeObjections, Objection, Scheduler,
@@ -89,14 +90,22 @@ pub(crate) fn by_nodes(pod: &Object<'_>, finding: Finding, cluster: &Snapshot) -
 fn scheduler_of(without: &[Object<'_>], cluster: &Snapshot) -> Option<Scheduler> {
     // Read Pods first: that list is the most likely to be forbidden, making the others useless.
     cluster.try_read(&PODS.path("")).ok()?;
+    let features = features(cluster);
     let lists = Kind::ALL.map(|kind| cluster.read(&kind.resource().path("")));
     if !lists.iter().all(|list| matches!(list, Some(Answer::Found(_)))) {
         return None;
     }
 
-    let mut model = Scheduler::new(Configuration::default(), 0);
-    for kind in Kind::ALL {
+    let features = features?;
+    let mut configuration = Configuration::default();
+    configuration.features = features;
+
+    let mut model = Scheduler::new(configuration, 0);
+    for kind in Kind::watched(features) {
+        // A kind that is not in `Kind::ALL` is absent if its gate is disabled.
         let path = kind.resource().path("");
+        cluster.try_read(&path).ok()?;
+
         for tree in cluster.items(&path) {
             if without.iter().all(|it| it.at("/metadata/uid") != &tree["metadata"]["uid"]) {
                 model.handle_put(kind, tree.to_string().as_bytes(), 0);
@@ -104,6 +113,16 @@ fn scheduler_of(without: &[Object<'_>], cluster: &Snapshot) -> Option<Scheduler>
         }
     }
     Some(model)
+}
+
+/// The default features of the newest version that is not newer than the API server.
+fn features(cluster: &Snapshot) -> Option<Features> {
+    let info = cluster.try_read("/version").ok()?;
+    // Some providers append a `+`.
+    let minor = text(info, "/minor").trim_end_matches('+').parse::<u32>().ok();
+
+    let version = KubernetesVersion::ALL.into_iter().rfind(|it| Some(it.minor()) <= minor);
+    Some(Features::of(version.unwrap_or_default()))
 }
 
 fn grouped(

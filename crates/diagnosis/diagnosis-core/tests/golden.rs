@@ -162,6 +162,10 @@ impl Server {
             let version = text(it, "/apiVersion");
             version.starts_with("example.com/") || version.starts_with("gateway.")
         });
+        if path == "/version" {
+            let has_rule = self.objects.values().any(|it| it["kind"] == "DeviceTaintRule");
+            return Some(json!({"minor": if has_rule { "37" } else { "36" }}));
+        }
         if path == "/apis" {
             let groups = custom.map(|it| json!({"versions": [{"groupVersion": it["apiVersion"]}]}));
             return Some(json!({"groups": groups.collect::<Vec<_>>()}));
