@@ -76,10 +76,12 @@ impl Storage for Keys {
     }
 
     fn is_stale(&self, key: &[u8]) -> bool {
+        let Some(encryption) = &self.encryption else { return false };
         let range = KeyRange::single(Bytes::copy_from_slice(key));
         let stored =
             self.store.read(|keyspace, _| Storage::range(keyspace, &range, Revision(0), 1));
-        let stored = stored.ok().and_then(|mut found| found.pop());
-        self.encryption.as_ref().zip(stored).is_some_and(|(with, kv)| with.is_stale(&kv))
+
+        // Skipping the write would count as a successful migration.
+        stored.map_or(true, |found| found.iter().any(|kv| encryption.is_stale(kv)))
     }
 }

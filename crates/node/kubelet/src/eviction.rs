@@ -89,7 +89,10 @@ async fn synchronize(
     let pods = local_pods(pods).await.unwrap_or_default();
     let (ended, active): (Vec<LocalPod>, Vec<LocalPod>) =
         pods.into_iter().partition(|local| has_ended(&local.pod()));
-    if shortage.is_of_containers() {
+
+    // Dead containers also hold their images.
+    let has_reclaimed = shortage.is_of_containers() || shortage.is_of_images();
+    if has_reclaimed {
         delete_dead_containers(node, &ended).await;
     }
     if shortage.is_of_images()
@@ -98,7 +101,6 @@ async fn synchronize(
         warn!(error = error.to_string(), "failed to remove unused images");
     }
 
-    let has_reclaimed = shortage.is_of_containers() || shortage.is_of_images();
     if has_reclaimed && manager.is_resolved(&observe(node, delay).await?) {
         info!(resource, "relieved node pressure without evicting Pods");
         return Ok(None);

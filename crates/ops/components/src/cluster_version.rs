@@ -22,6 +22,9 @@ use tracing::{info, warn};
 const POLL: Duration = Duration::from_secs(1);
 /// The pause after an obstacle or an error.
 const RETRY: Duration = Duration::from_secs(3);
+/// An attempt to go back scans every Pod, so the next one waits this many times as long as it took.
+const PAUSE_FACTOR: u32 = 10;
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// How long a start waits for the other servers, so that servers that start together need no
 /// restart.
 const START_WAIT: Duration = Duration::from_secs(5);
@@ -119,6 +122,8 @@ impl VersionCoordinator {
     async fn until_restart(&mut self, server: &Arc<Server>) {
         let served = server.features().version();
         let mut logged = Vec::new();
+        let mut obstacle = None;
+        let mut next_attempt = Instant::now();
 
         loop {
             let mut problems = Vec::new();
@@ -126,11 +131,15 @@ impl VersionCoordinator {
                 problems.push(format!("failed to announce this server's versions: {error}"));
             }
 
-            if let Some(requested) = self.requested
-                && let Err(why) = self.change(requested, Some(server)).await
-            {
-                problems.push(format!("the change to Kubernetes {requested} is held back: {why}"));
+            if let Some(requested) = self.requested.filter(|_| Instant::now() >= next_attempt) {
+                let began = Instant::now();
+                obstacle =
+                    self.change(requested, Some(server)).await.err().map(|why| {
+                        format!("the change to Kubernetes {requested} is held back: {why}")
+                    });
+                next_attempt = Instant::now() + (began.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
             }
+            problems.extend(obstacle.clone());
 
             match self.claim_restart(served).await {
                 Ok(Some(version)) => {

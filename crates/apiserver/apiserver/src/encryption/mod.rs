@@ -241,7 +241,8 @@ impl Encryption {
         let prefix = write_provider.prefix();
         let Some(rest) = kv.value.strip_prefix(prefix.as_bytes()) else { return true };
         if let Provider::Kms(kms) = write_provider {
-            return current.service(&kms.name).is_ok_and(|service| service.is_stale(rest));
+            // Without the plugin, the write then fails instead of being skipped.
+            return current.service(&kms.name).map_or(true, |service| service.is_stale(rest));
         }
 
         match write_provider.keys().first() {
