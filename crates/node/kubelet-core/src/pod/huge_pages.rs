@@ -1,5 +1,6 @@
 //! Huge pages: container limits and hugepage-backed volumes.
 
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -9,8 +10,6 @@ use knarr_api_core::{Feature, Features};
 use knarr_oci_core::cri::HugepageLimit;
 use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
 use knarr_typed_core::{Container, Pod};
-
-use crate::node_resources::ResourceList;
 
 /// The prefix of huge page resource names.
 const RESOURCE: &str = "hugepages-";
@@ -26,7 +25,11 @@ fn bytes(resource: &str) -> Option<i64> {
 /// The part of the node's available memory that ordinary allocations can get. The kernel counts
 /// the reserve of huge pages in the total memory, but in no working set.
 #[must_use]
-pub fn usable_memory(available: i64, capacity: &ResourceList, features: Features) -> i64 {
+pub fn usable_memory(
+    available: i64,
+    capacity: &BTreeMap<String, Quantity>,
+    features: Features,
+) -> i64 {
     if !features.has(Feature::HugepageAwareEviction) {
         return available;
     }
@@ -122,7 +125,7 @@ mod tests {
         let capacity = [("memory", "16Gi"), ("hugepages-2Mi", "1Gi"), ("hugepages-1Gi", "2Gi")];
         let capacity = capacity
             .map(|(name, amount)| (String::from(name), amount.parse::<Quantity>().unwrap()));
-        let capacity = ResourceList::from(capacity);
+        let capacity = BTreeMap::from(capacity);
         let aware = Features::of(knarr_api_core::KubernetesVersion::V1_37);
 
         assert_eq!(usable_memory(4 << 30, &capacity, aware), 1 << 30);
