@@ -48,11 +48,15 @@ assert request.spec.max_expiration_seconds == 86400
 
 resources = client.ResourceV1Api()
 taint = {"key": "example.com/broken", "effect": "NoSchedule"}
-resources.create_device_taint_rule(named({"deviceSelector": {"driver": "example.com"}, "taint": taint}))
+resources.create_device_taint_rule(
+    named({"deviceSelector": {"driver": "example.com"}, "taint": taint})
+)
 assert only_test(resources.list_device_taint_rule()).spec.taint.time_added is not None
 
 migrations = client.StoragemigrationV1Api()
-migrations.create_storage_version_migration(named({"resource": {"group": "", "resource": "secrets"}}))
+migrations.create_storage_version_migration(
+    named({"resource": {"group": "", "resource": "secrets"}})
+)
 assert only_test(migrations.list_storage_version_migration()).spec.resource.resource == "secrets"
 
 (node,) = client.CoreV1Api().list_node().items
