@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use clap::{Arg, Command, CommandFactory as _};
-use knarr_config::settings::{FILE, RENAMED};
+use knarr_config::settings::{COMMAND_LINE_ONLY, FILE, RENAMED};
 
 use crate::cli::{Cli, help};
 
@@ -55,7 +55,7 @@ fn description(arg: &Arg) -> String {
 fn row(arg: &Arg, prefix: &str) -> String {
     let defaults = arg.get_default_values().iter().map(|value| value.to_string_lossy());
     let default = defaults.collect::<Vec<_>>().join(",");
-    let key = arg.get_long().unwrap_or_default();
+    let key = arg.get_long().filter(|flag| !COMMAND_LINE_ONLY.contains(flag)).unwrap_or_default();
     let variable = match key {
         "" => String::new(),
         key => format!("{prefix}{}", key.to_uppercase().replace('-', "_")),
