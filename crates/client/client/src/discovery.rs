@@ -56,6 +56,13 @@ pub async fn get(client: &Client, target: &str) -> Result<Value, ClientError> {
     send(client, Method::Get, target, JSON, &Value::Null).await
 }
 
+/// Whether nothing is served at the request's path. For a group that it lacks, upstream's API
+/// server answers in plain text. So can a proxy: this never shows that an object is gone.
+#[must_use]
+pub fn is_unserved(error: &ClientError) -> bool {
+    matches!(error, ClientError::Refused(status) if status.code == 404)
+}
+
 /// The resources of an API version; none if it is not served.
 pub async fn resources(client: &Client, version: &str) -> Result<Vec<Served>, ClientError> {
     let (group, base) = match version.split_once('/') {
@@ -63,7 +70,7 @@ pub async fn resources(client: &Client, version: &str) -> Result<Vec<Served>, Cl
         None => ("", format!("/api/{}", encoded(version))),
     };
     let list = match get(client, &base).await {
-        Err(error) if error.is(Reason::NotFound) => return Ok(Vec::new()),
+        Err(error) if is_unserved(&error) => return Ok(Vec::new()),
         list => list?,
     };
 
@@ -94,4 +101,43 @@ pub async fn servers(client: &Client, current_url: &str) -> Result<Vec<String>, 
     };
     let urls: Vec<String> = items(&slice, "/endpoints").filter_map(url).collect();
     Ok(if urls.len() > 1 { urls } else { vec![current_url.to_owned()] })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use async_trait::async_trait;
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{EventSource, InProcess, RawRequest};
+
+    /// Gives every request this status code and body.
+    struct Server(u16, &'static str);
+
+    #[async_trait]
+    impl InProcess for Server {
+        async fn send(&self, _: RawRequest<'_>) -> Result<(u16, Bytes), ClientError> {
+            Ok((self.0, self.1.into()))
+        }
+
+        async fn watch(&self, _: RawRequest<'_>) -> Result<Box<dyn EventSource>, ClientError> {
+            Err(ClientError::of_answer(self.0, self.1.as_bytes()))
+        }
+    }
+
+    async fn count_resources(server: Server) -> Option<usize> {
+        let client = Client::in_process(Arc::new(server));
+        let served = resources(&client, "storagemigration.k8s.io/v1").await;
+        served.ok().map(|served| served.len())
+    }
+
+    #[tokio::test]
+    async fn version_has_no_resources_only_after_a_404() {
+        assert_eq!(count_resources(Server(404, "404 page not found\n")).await, Some(0));
+        assert_eq!(count_resources(Server(404, r#"{"reason":"NotFound"}"#)).await, Some(0));
+        assert_eq!(count_resources(Server(503, "no upstream")).await, None);
+        assert_eq!(count_resources(Server(200, "<html>")).await, None);
+    }
 }

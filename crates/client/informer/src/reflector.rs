@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use knarr_api_core::{Reason, Resource, encoded};
+use knarr_client::discovery::is_unserved;
 use knarr_client::{Backoff, Client, EventType, StreamItem, WatchError, WatchStream};
 use knarr_reconcile_core::{Change, Cursor, WatchItem};
 use tokio::sync::{Notify, mpsc};
@@ -109,11 +110,13 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
     let mut refusal_backoff = initial_backoff.clone();
     let mut reopen_backoff = initial_backoff.clone();
     let mut warned_at = None::<Instant>;
+    let mut was_served = false;
 
     while !send.is_closed() {
         let (query, restart_change) = cursor.begin(restart.asked());
         match client.watch(resource, scope.namespace, &format!("{query}{selector}")).await {
             Ok(stream) => {
+                was_served = true;
                 refusal_backoff = initial_backoff.clone();
                 if let Some(change) = restart_change
                     && send.send((resource, change)).await.is_err()
@@ -131,8 +134,10 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
                 }
             }
             Err(error) => {
-                // A custom resource without its CRD counts as synced and empty.
-                if scope.is_custom && error.is(Reason::NotFound) {
+                // A custom resource without its CRD counts as synced and empty. A 404 without a
+                // Status may be a proxy's, so it removes nothing that was seen.
+                let is_absent = error.is(Reason::NotFound) || !was_served && is_unserved(&error);
+                if scope.is_custom && is_absent {
                     for change in restart_change.into_iter().chain([Change::Synced(0)]) {
                         send.send((resource, change)).await.ok();
                     }

@@ -1,5 +1,6 @@
 //! Reflectors on servers that refuse streaming lists or fail every watch.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -66,9 +67,16 @@ async fn reflected(
     watch: fn(&str) -> Result<Vec<Item>, ClientError>,
     count: usize,
 ) -> (Vec<Change>, Vec<String>) {
+    reflected_in(Scope::with_field(PODS, "spec.nodeName", "n1"), watch, count).await
+}
+
+async fn reflected_in(
+    scope: Scope,
+    watch: fn(&str) -> Result<Vec<Item>, ClientError>,
+    count: usize,
+) -> (Vec<Change>, Vec<String>) {
     let server = Arc::new(Server { watch, queries: Mutex::default() });
     let (send, mut received) = mpsc::channel(1);
-    let scope = Scope::with_field(PODS, "spec.nodeName", "n1");
     tokio::spawn(reflect(Client::in_process(server.clone()), scope, Arc::default(), send));
 
     let mut changes = Vec::new();
@@ -129,4 +137,30 @@ async fn watches_that_fail_immediately_are_reopened_with_backoff() {
     let started = Instant::now();
     reflected(failing, 2 * 4).await;
     assert!(started.elapsed() >= Duration::from_millis(50 + 100 + 200));
+}
+
+/// Upstream's answer for a group that it lacks.
+fn page_not_found() -> Result<Vec<Item>, ClientError> {
+    Err(ClientError::of_answer(404, b"404 page not found\n"))
+}
+
+#[tokio::test]
+async fn custom_resource_of_an_unknown_group_is_empty() {
+    let (changes, _) = reflected_in(Scope::custom(PODS), |_| page_not_found(), 2).await;
+    assert!(matches!(changes[..], [Change::Restarted(_), Change::Synced(0)]), "{changes:?}");
+}
+
+#[tokio::test]
+async fn plain_404_does_not_empty_a_custom_resource_that_was_served() {
+    static WATCHES: AtomicUsize = AtomicUsize::new(0);
+    let served_with_a_gap = |_: &str| match WATCHES.fetch_add(1, Ordering::Relaxed) {
+        1 => page_not_found(),
+        _ => {
+            let end = StreamItem::Bookmark { revision: 1, initial_end: true };
+            Ok(vec![Ok(end), Err(WatchError::Garbled("an ERROR event".into()))])
+        }
+    };
+
+    let (changes, _) = reflected_in(Scope::custom(PODS), served_with_a_gap, 4).await;
+    assert!(!changes.iter().any(|change| matches!(change, Change::Synced(0))), "{changes:?}");
 }

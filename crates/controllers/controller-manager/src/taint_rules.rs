@@ -3,12 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use knarr_api_core::{OptionalResource, Resource};
-use knarr_client::{Backoff, Client, ClientError, Method};
+use knarr_client::{Backoff, Client, ClientError, discovery};
 use knarr_informer::{Restart, Scope, reflect};
-use knarr_json_core::Value;
-use knarr_reconcile_core::{Change, resources_with};
+use knarr_reconcile_core::Change;
 use knarr_scheduler_core::Kind;
 use tokio::sync::mpsc;
 use tracing::warn;
@@ -48,13 +46,6 @@ async fn served_version(client: &Client) -> Result<Option<Resource>, ClientError
 }
 
 async fn is_served(client: &Client, resource: Resource) -> Result<bool, ClientError> {
-    let path = format!("/apis/{}", resource.api_version);
-    let body = match client.send(Method::Get, &path, "application/json", Bytes::new()).await {
-        Err(ClientError::Refused(status)) if status.code == 404 => return Ok(false),
-        response => response?,
-    };
-
-    let list = serde_json::from_slice::<Value>(&body);
-    let list = list.map_err(|error| ClientError::Unknown(format!("{path}: {error}")))?;
-    Ok(resources_with(&list, &["watch"]).any(|served| served["name"] == resource.plural))
+    let served = discovery::resources(client, resource.api_version).await?;
+    Ok(served.iter().any(|served| served.plural == resource.plural))
 }

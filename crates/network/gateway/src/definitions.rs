@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_api_core::{Method, Reason, Resource};
+use knarr_client::discovery::is_unserved;
 use knarr_client::{Client, ClientError};
 use knarr_gateway_core::Kind;
 use knarr_json_core::{Value, json};
@@ -42,7 +43,7 @@ pub async fn create_class(client: &Client) -> Result<(), ClientError> {
         "spec": {"controllerName": GATEWAY_CONTROLLER}});
     for _ in 0..MAX_POLLS {
         match client.create(Kind::GatewayClass.resource(), "", &class).await {
-            Err(error) if error.is(Reason::NotFound) => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(error) if is_unserved(&error) => tokio::time::sleep(POLL_INTERVAL).await,
             other => return created(other),
         }
     }

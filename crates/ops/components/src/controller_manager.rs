@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use knarr_api_core::ip::Cidr;
-use knarr_api_core::json::items;
-use knarr_api_core::{Catalog, Features, Method, OptionalResource, Reason, Resource};
+use knarr_api_core::{Catalog, Features, OptionalResource, Resource};
 use knarr_apiserver::Server;
-use knarr_client::{Client, ClientError};
+use knarr_client::{Client, ClientError, discovery};
 use knarr_controller_manager::{ControllerManager, Gauges, Lease, lead};
 use knarr_controllers_core::selection::Origin;
 use knarr_pki::Signer;
@@ -35,16 +34,8 @@ pub async fn discover(client: &Client, mut config: Config) -> Result<Config, Cli
     let versions = BTreeSet::from_iter(Catalog::storable().kinds().map(|kind| kind.api_version()));
     let mut served = BTreeSet::new();
     for version in &versions {
-        let path = format!("/{}/{version}", if version == "v1" { "api" } else { "apis" });
-        let body =
-            match client.send(Method::Get, &path, "application/json", Default::default()).await {
-                Err(error) if error.is(Reason::NotFound) => continue,
-                response => response?,
-            };
-
-        let list: knarr_json_core::Value = serde_json::from_slice(&body).unwrap_or_default();
-        let names = items(&list, "/resources").filter_map(|resource| resource["name"].as_str());
-        served.extend(names.map(|name| (version.as_str(), name.to_owned())));
+        let resources = discovery::resources(client, version).await?;
+        served.extend(resources.into_iter().map(|resource| (version.as_str(), resource.plural)));
     }
 
     let is_served = |version, plural: &str| served.contains(&(version, plural.to_owned()));
