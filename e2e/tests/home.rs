@@ -275,8 +275,12 @@ fn image_imported_from_stdin_reaches_every_node() {
 #[test]
 fn load_balancer_port_node_port_and_published_port_answer_on_loopback() {
     alone(|machine| {
-        let ports = "--publish 8080:80 --node-name n";
-        up_detached(machine, &format!("@data @root @kubeconfig {ports}")).success();
+        let ports = "--publish 8080:80 --publish 127.0.0.1:443:443 --node-name n";
+        let start = up_detached(machine, &format!("@data @root @kubeconfig {ports}"));
+        assert!(start.err.contains("--publish for port 443: the gateway serves it"), "{start}");
+        assert!(start.out.contains("published ports: localhost:8080 -> 80\n"), "{start}");
+        start.success();
+
         machine.import("nginx");
         machine.kubectl("run web --image nginx:1 --image-pull-policy Never --port 80");
         machine.kubectl("expose pod web --type LoadBalancer --port 80");

@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use knarr_cluster_config_core::as_kind;
 use knarr_process::kubeconfig;
+use knarr_process::pid_file;
 use knarr_process::selection::ROOTLESS_VARIABLE;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
@@ -15,8 +16,8 @@ const PREFIX: &str = "knarr-";
 /// Marks the data directory of a cluster that was created as `kind`, and holds its name there.
 pub const KIND_MARKER: &str = "kind-cluster";
 /// A directory with one of these holds a control plane or a node, and not only images.
-const CLUSTER_ENTRIES: [&str; 8] =
-    ["chosen.yaml", "store", "pki", "LOCK", "pid", "node", "runtime", KIND_MARKER];
+const CLUSTER_ENTRIES: [&str; 7] =
+    ["chosen.yaml", "store", "pki", "LOCK", "node", "runtime", KIND_MARKER];
 
 /// Who a cluster belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -184,20 +185,33 @@ impl Cluster {
         Ok([Owner::Root, Owner::User].into_iter().all(|owner| context(owner, Some(name)) != stored))
     }
 
-    /// A directory that this user cannot search counts.
+    /// A directory that this user cannot search counts. A pid file counts only while its process
+    /// runs, because a start that was refused leaves one.
     fn has_state(&self) -> bool {
         let dir = self.dir();
         let is_there = |entry: &&str| match fs::symlink_metadata(dir.join(entry)) {
             Ok(_) => true,
             Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
         };
-        dir.is_dir() && CLUSTER_ENTRIES.iter().any(is_there)
+        dir.is_dir() && (CLUSTER_ENTRIES.iter().any(is_there) || pid_file::running(&dir).is_some())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pid_file_of_a_refused_start_is_no_cluster() {
+        let base = tempfile::tempdir().unwrap();
+        let cluster = Home { base: base.path().to_owned(), owner: Owner::Root }.cluster(None);
+
+        pid_file::write_pid_of(&cluster.dir(), u32::MAX).unwrap();
+        assert!(!cluster.exists());
+
+        fs::create_dir(cluster.dir().join("store")).unwrap();
+        assert!(cluster.exists());
+    }
 
     #[test]
     fn copy_is_recognized_by_its_context() {

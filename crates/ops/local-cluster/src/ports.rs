@@ -92,7 +92,8 @@ pub fn describe(gateway: Option<GatewayPorts>, published: &[Published]) -> Vec<S
 
 /// Prints the cluster's ports on the host, except the default cluster's default ones.
 pub fn print(flags: &UpFlags) {
-    let published = &flags.node.publish;
+    // The flags of a waiting `up --detach` still have the mappings that [`resolve`] drops.
+    let published = &recorded_published(&flags.server.data_dir);
     let is_plain = flags.server.name.is_none() && published.is_empty();
     let usual = is_plain.then_some(GatewayPorts { http: 80, https: 443 });
     let gateway = GatewayPorts::of(flags).filter(|ports| Some(*ports) != usual);
@@ -140,11 +141,13 @@ pub fn resolve(flags: &mut UpFlags, network: Option<&NodeNetwork>) {
             let names_address = mapping.address.is_some_and(|it| !it.is_unspecified());
             let names_child_node = mapping.node.is_some_and(|number| number > 1);
             if names_address || names_child_node {
-                tracing::warn!(
+                let warning = format!(
                     "ignoring the address and node in --publish for port {}: the gateway serves \
-                             it, on all addresses; use --name or another host port",
+                     it, on all addresses; use --name or another host port",
                     mapping.host_port
                 );
+                tracing::warn!("{warning}");
+                sd_notify::warning(&warning);
             }
         }
     }
