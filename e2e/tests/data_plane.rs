@@ -301,6 +301,28 @@ fn every_kind_of_stop_leaves_no_listener() {
 }
 
 #[test]
+fn dry_run_of_a_forced_start_leaves_no_listener() {
+    alone(|machine| {
+        install(machine);
+        up(machine, "").end(Signal::TERM);
+
+        // The start waits for the silent member, and would meanwhile serve the node's last state.
+        let _neighbour = Neighbour::build("lan-host", 2);
+        run("ip address add 10.9.0.1/24 dev lan").success();
+        let own = "https://127.0.0.1:2380";
+        let group = format!(
+            "--listen-peer-urls {own} --initial-advertise-peer-urls {own} \
+             --initial-cluster own={own},silent=https://10.9.0.9:2380"
+        );
+
+        let mut dry_run = machine.start(&format!("{UP} {group} --force-new-cluster=dry-run"));
+        dry_run.line("the dry run's end", |line| line.starts_with("Dry run"));
+        assert!(dry_run.wait().success());
+        assert_eq!(listeners(), "");
+    });
+}
+
+#[test]
 fn stale_endpoint_gets_no_traffic_once_another_pod_has_its_address() {
     alone(|machine| {
         machine.import("nginx");

@@ -168,7 +168,8 @@ fn start_data_plane(
     ports::resolve(flags, network);
     ports::reserve_gateway_ports(flags, &data_plane);
 
-    if !pid_file::is_locked_by_another(&paths.pid_dir()) {
+    let is_dry_run = flags.server.backend.group.is_dry_run();
+    if !is_dry_run && !pid_file::is_locked_by_another(&paths.pid_dir()) {
         data_plane.serve_stored_state(&flags.node.publish)?;
     }
     Ok(data_plane)

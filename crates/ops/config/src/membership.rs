@@ -201,6 +201,11 @@ impl MemberFlags {
         !self.listen_peer_urls.is_empty() || !self.initial_advertise_peer_urls.is_empty()
     }
 
+    /// Whether the start ends after printing the effect of `--force-new-cluster`.
+    pub fn is_dry_run(&self) -> bool {
+        self.force_new_cluster == Force::DryRun
+    }
+
     /// `--listen-peer-urls`, or etcd's default.
     pub(crate) fn listen_urls(&self) -> Vec<ListenUrl> {
         match self.listen_peer_urls.as_slice() {
