@@ -54,6 +54,11 @@ fn only_a_release_build_uses_lto_unless_asked() {
 }
 
 #[test]
+fn linker_orders_the_functions_of_both_lists() {
+    alone(|machine| run_script(&machine.path(""), "function_order.sh", &[]));
+}
+
+#[test]
 fn vendor_repository_is_not_taken_for_the_debian_mirror() {
     alone(|machine| run_script(&machine.path(""), "mirror.sh", &[]));
 }
