@@ -265,7 +265,15 @@ impl Keys {
         let mut rewritten = Vec::new();
         // Any failure ends the command: `prune` would delete the key of a skipped object.
         for version in versions.filter(|version| !is_aggregated(&services, version)) {
-            for resource in discovery::resources(client, version).await? {
+            let resources = discovery::resources(client, version).await?;
+            if resources.is_empty() {
+                return Err(Fatal(format!(
+                    "the server lists {version}, but no resource of it; run \
+                     `knarr encryption {command}` again"
+                )));
+            }
+
+            for resource in resources {
                 let name = (resource.group.clone(), resource.plural.clone());
                 let has = |verb: &str| resource.verbs.iter().any(|it| it == verb);
                 let is_listed = !config.providers(&resource.group, &resource.plural).is_empty();

@@ -346,7 +346,7 @@ fn print_ready(flags: &UpFlags, plane: &ControlPlane, lists: &[(&str, &[String])
     let ready = format!("Ready: {}{} ({seconds:.2} s)", list(lists), plane.admin_url);
     print_line(&ready);
     sd_notify::ready(&ready);
-    ports::print(flags);
+    ports::print(flags, &flags.node.publish);
     if journal::is_stderr() {
         return print_line(selection::qualify("To use kubectl, run `sudo knarr kubeconfig`"));
     }

@@ -126,7 +126,10 @@ fn wait_until_ready(
 
 /// Prints how to reach the cluster, and where its log is.
 fn print_access(flags: &UpFlags, log: &Path) {
-    crate::ports::print(flags);
+    // This process's flags still have the mappings that the detached one has dropped.
+    let published = crate::ports::recorded_published(&flags.server.data_dir);
+    crate::ports::print(flags, &published);
+
     println!("context: {}", flags.server.cluster_name());
     println!("kubeconfig: {}", kubeconfig::last_installed(&flags.server.data_dir).display());
     println!("log: {}", log.display());

@@ -91,9 +91,7 @@ pub fn describe(gateway: Option<GatewayPorts>, published: &[Published]) -> Vec<S
 }
 
 /// Prints the cluster's ports on the host, except the default cluster's default ones.
-pub fn print(flags: &UpFlags) {
-    // The flags of a waiting `up --detach` still have the mappings that [`resolve`] drops.
-    let published = &recorded_published(&flags.server.data_dir);
+pub fn print(flags: &UpFlags, published: &[Published]) {
     let is_plain = flags.server.name.is_none() && published.is_empty();
     let usual = is_plain.then_some(GatewayPorts { http: 80, https: 443 });
     let gateway = GatewayPorts::of(flags).filter(|ports| Some(*ports) != usual);
