@@ -31,7 +31,7 @@ fn other_kubelet(paths: &NodePaths) -> Finding {
     Finding::of(
         "kubelet",
         result,
-        "uninstall that kubelet and remove the directory, or run beside it with --name or --root-dir",
+        "uninstall that kubelet and remove the directory, or set --name or --root-dir",
     )
 }
 
