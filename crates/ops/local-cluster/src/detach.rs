@@ -97,6 +97,7 @@ fn wait_until_ready(
 ) -> Result<(), Fatal> {
     let deadline = Instant::now() + flags.detach.wait;
     let mut status = "no status reported yet".to_owned();
+
     loop {
         match next_event(&socket.inner, child, deadline)? {
             Event::Ready(text) => {
@@ -104,8 +105,10 @@ fn wait_until_ready(
                 print_access(flags, log);
                 return Ok(());
             }
+
             Event::Status(text) => status = text,
             Event::Warning(text) => eprintln!("knarr: warning: {text}"),
+
             Event::Failed(reason) => {
                 child.wait()?;
                 return Err(Fatal(reason));
