@@ -128,7 +128,12 @@ fn assert_has_words(output: &str, expected: &str) {
 
 #[test]
 fn backup_page_commands_succeed() {
-    alone(|machine| follow(machine, &["operate/backup", "operate/undo", "reference/backups"]));
+    alone(|machine| {
+        follow(
+            machine,
+            &["operate/backup", "operate/undo", "operate/restore-in-place", "reference/backups"],
+        );
+    });
 }
 
 #[test]

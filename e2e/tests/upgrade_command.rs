@@ -152,7 +152,7 @@ fn service_is_upgraded_or_rolled_back_while_its_pod_keeps_running() {
     });
 }
 
-/// The steps of "Going back after a refused rollback" in docs/reference/upgrade.md.
+/// The steps of "Going back with the backup" in docs/operate/rollback.md.
 fn go_back_with_the_backup(host: &Host<'_>, backup: &str) {
     let run = |binary, line: &str| Outcome::of(&mut host.knarr(binary, line)).success();
     run(PREVIOUS, &format!("restore --check {backup}"));
