@@ -36,18 +36,22 @@ async fn try_install(client: &Client) -> Result<(), ClientError> {
 /// Creates this gateway's GatewayClass unless it exists.
 ///
 /// # Errors
-/// The API server refused it, or is unavailable.
+/// The API server refused it, is unavailable, or does not begin to serve its kind.
 pub async fn create_class(client: &Client) -> Result<(), ClientError> {
     let class = json!({"apiVersion": Kind::GatewayClass.resource().api_version,
         "kind": "GatewayClass", "metadata": {"name": "knarr"},
         "spec": {"controllerName": GATEWAY_CONTROLLER}});
-    for _ in 0..MAX_POLLS {
-        match client.create(Kind::GatewayClass.resource(), "", &class).await {
-            Err(error) if is_unserved(&error) => tokio::time::sleep(POLL_INTERVAL).await,
-            other => return created(other),
+    let create = || client.create(Kind::GatewayClass.resource(), "", &class);
+
+    let mut answer = create().await;
+    for _ in 1..MAX_POLLS {
+        if !answer.as_ref().is_err_and(is_unserved) {
+            break;
         }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        answer = create().await;
     }
-    Ok(())
+    created(answer)
 }
 
 /// Creates the definitions that are missing, unless there are some of another release.
@@ -95,4 +99,51 @@ async fn served(client: &Client) -> BTreeSet<Kind> {
         served.extend(kinds.map(|(kind, _)| *kind));
     }
     served
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use async_trait::async_trait;
+    use bytes::Bytes;
+    use knarr_client::{EventSource, InProcess, RawRequest};
+
+    use super::*;
+
+    /// Answers its first requests as upstream does for a group that it lacks.
+    struct Server {
+        unserved: usize,
+        requests: AtomicUsize,
+    }
+
+    #[async_trait]
+    impl InProcess for Server {
+        async fn send(&self, _: RawRequest<'_>) -> Result<(u16, Bytes), ClientError> {
+            if self.requests.fetch_add(1, Ordering::Relaxed) < self.unserved {
+                return Ok((404, "404 page not found\n".into()));
+            }
+            Ok((201, "{}".into()))
+        }
+
+        async fn watch(&self, _: RawRequest<'_>) -> Result<Box<dyn EventSource>, ClientError> {
+            panic!("a GatewayClass is created without a watch")
+        }
+    }
+
+    fn client(unserved: usize) -> Client {
+        Client::in_process(Arc::new(Server { unserved, requests: AtomicUsize::new(0) }))
+    }
+
+    #[tokio::test]
+    async fn class_is_created_once_its_kind_is_served() {
+        assert!(create_class(&client(2)).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn kind_that_is_never_served_is_an_error() {
+        let answer = create_class(&client(MAX_POLLS)).await;
+        assert!(answer.as_ref().is_err_and(is_unserved), "{answer:?}");
+    }
 }
