@@ -4,10 +4,11 @@
 //! later is never locked out.
 
 use std::io;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use knarr_os::sync::lock;
 use knarr_store::Store;
 use knarr_store::group::WitnessInbox;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
@@ -18,6 +19,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::greeting::{Greeting, Reply, write_text};
 use crate::outgoing::lines;
+use crate::recent_errors::RecentErrors;
 use crate::{
     AcceptedCaller, Address, Caller, LocalMember, MemberId, Newcomer, Outsider, Peers, Refusal,
 };
@@ -51,13 +53,21 @@ impl Inbox for WitnessInbox {
 /// Accepts connections from other members until dropped. A secure listener requires certificates.
 pub async fn serve(peers: Arc<Peers>, inbox: impl Inbox, listener: TcpListener, is_secure: bool) {
     let mut connections = JoinSet::new();
+    let recent_errors = Arc::new(Mutex::new(RecentErrors::default()));
+
     loop {
         match listener.accept().await {
             Ok((stream, address)) => {
                 let peers = peers.clone();
                 let inbox = inbox.clone();
+                let recent_errors = recent_errors.clone();
+
                 connections.spawn(async move {
-                    if let Err(error) = connection(&peers, &inbox, stream, is_secure).await {
+                    let Err(error) = connection(&peers, &inbox, stream, is_secure).await else {
+                        return;
+                    };
+                    let message = error.to_string();
+                    if lock(&recent_errors).is_due(address.ip(), message, Instant::now()) {
                         tracing::info!(%address, %error, "peer connection closed");
                     }
                 });

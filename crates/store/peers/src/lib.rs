@@ -10,6 +10,7 @@
 mod greeting;
 mod incoming;
 mod outgoing;
+mod recent_errors;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
