@@ -39,13 +39,7 @@ impl Filter {
         let fields = FieldSelector::parse(info.query.get("fieldSelector")).map_err(bad_request)?;
 
         if let Some(path) = fields.paths().find(|path| !is_selectable_field(kind, path)) {
-            return Err(Status::bad_request(format!(
-                "Unable to find {:?} that match label selector {:?}, field selector {:?}: field \
-                         label not supported: {path}",
-                format!("{}, Resource={}", kind.api_version(), kind.plural),
-                info.query.get("labelSelector"),
-                info.query.get("fieldSelector"),
-            )));
+            return Err(Status::bad_request(format!("field label not supported: {path}")));
         }
 
         let name = (!info.object.name.is_empty()).then(|| info.object.name.clone());
