@@ -117,6 +117,22 @@ fn stopped_k3s_server_is_imported_without_changing_its_files() {
 }
 
 #[test]
+fn import_of_k3s_1_37_serves_that_version() {
+    alone(|machine| {
+        let objects = OBJECTS.replace("@k3s", &machine.path("k3s").display().to_string());
+        build_from(machine, &encode(&objects.replace("v1.35.1+k3s1", "v1.37.1+k3s1")));
+
+        let report = machine.knarr(&format!("{IMPORT} --dry-run")).success();
+        assert!(report.contains("The cluster serves Kubernetes 1.37"), "{report}");
+
+        machine.knarr(&format!("{IMPORT} --yes")).success();
+        let _server = start(machine, "server");
+        let served = machine.kubectl("get --raw /version");
+        assert!(served.contains("v1.37."), "{served}");
+    });
+}
+
+#[test]
 fn import_that_could_lose_data_is_refused() {
     alone(|machine| {
         build(machine);

@@ -81,13 +81,19 @@ fn clusters_are_created_and_deleted_in_parallel() {
                 sh(&format!("cd {dir}; {kind} {first} & {kind} {second}; wait $!")).success();
             };
 
-            both("create cluster -n a", "create cluster -n b");
+            both("create cluster -n a", "create cluster -n b --image kindest/node:v1.37.0");
             let [first, second] = ["a", "b"].map(|name| {
                 let address = "-o jsonpath={.items[0].status.addresses[0].address}";
                 let cluster = format!("--kubeconfig @shared --context kind-{name}");
                 kubectl(machine, &format!("get nodes {cluster} {address}"))
             });
             assert_ne!(first, second);
+
+            for (name, version) in [("a", "v1.36."), ("b", "v1.37.")] {
+                let cluster = format!("--kubeconfig @shared --context kind-{name}");
+                let served = kubectl(machine, &format!("get --raw /version {cluster}"));
+                assert!(served.contains(version), "{served}");
+            }
 
             machine.record_cgroups();
             both("delete cluster -n a", "delete clusters --all");

@@ -25,4 +25,5 @@ mod unauthenticated;
 mod updates;
 mod upstream_storage;
 mod watch_compression;
+mod webhook_endpoints;
 mod write_cost;
