@@ -12,6 +12,7 @@ mod resource_claims;
 mod services;
 
 pub use pods::counted_pod_fields;
+pub use resource_claims::{Related, is_extended_request};
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -31,6 +32,7 @@ use knarr_json_core::{Value, json};
 pub struct Evaluator<'a> {
     resource: GroupResource<'a>,
     kind: Kind,
+    related: Option<&'a dyn Related>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,7 +64,13 @@ impl<'a> Evaluator<'a> {
             ("", _) => Kind::Count(alias.unwrap_or_default()),
             _ => Kind::Count(""),
         };
-        Self { resource, kind }
+        Self { resource, kind, related: None }
+    }
+
+    /// This evaluator with the objects that it needs for the full usage of a ResourceClaim.
+    #[must_use]
+    pub fn with_related(self, related: &'a dyn Related) -> Self {
+        Self { related: Some(related), ..self }
     }
 
     /// The quota name for counting this resource, such as `count/deployments.apps`.
@@ -78,7 +86,9 @@ impl<'a> Evaluator<'a> {
             (Kind::Pods, "", Some(old)) => {
                 pods::is_terminating(old) != pods::is_terminating(object)
             }
-            (Kind::Services | Kind::PersistentVolumeClaims, "", Some(_)) => true,
+            (Kind::Services | Kind::PersistentVolumeClaims | Kind::ResourceClaims, "", Some(_)) => {
+                true
+            }
             _ => false,
         }
     }
@@ -94,7 +104,7 @@ impl<'a> Evaluator<'a> {
             Kind::Pods => pods::usage(object, now),
             Kind::Services => services::usage(object),
             Kind::PersistentVolumeClaims => persistent_volume_claims::usage(object),
-            Kind::ResourceClaims => resource_claims::usage(object),
+            Kind::ResourceClaims => resource_claims::usage(object, self.related, now),
             Kind::Count("") => ResourceList::new(),
             Kind::Count(alias) => [(alias.to_owned(), one())].into(),
         };
@@ -234,6 +244,7 @@ pub fn recount<I: IntoIterator<Item = (Value, usize)>>(
     quota: &Value,
     resources: &[GroupResource<'_>],
     objects: impl Fn(GroupResource<'_>) -> I,
+    related: &dyn Related,
     now: Timestamp,
 ) -> Value {
     let hard = resource_list(&quota["spec"]["hard"]);
@@ -243,7 +254,7 @@ pub fn recount<I: IntoIterator<Item = (Value, usize)>>(
     let mut used: ResourceList =
         hard.keys().map(|name| (name.clone(), Quantity::default())).collect();
     for resource in resources {
-        let evaluator = Evaluator::of(*resource);
+        let evaluator = Evaluator::of(*resource).with_related(related);
         if !hard.keys().any(|name| evaluator.counts(name)) {
             continue;
         }

@@ -14,11 +14,11 @@ use knarr_json_core::{Value, json};
 
 use crate::{one, selects, text};
 
-const REQUESTS: &str = "requests.";
+pub(crate) const REQUESTS: &str = "requests.";
 const LIMITS: &str = "limits.";
 const HUGE_PAGES: &str = "hugepages-";
 /// The prefix of a DeviceClass's implicit extended resource.
-const DEVICE_CLASS: &str = "deviceclass.resource.kubernetes.io/";
+pub(crate) const DEVICE_CLASS: &str = "deviceclass.resource.kubernetes.io/";
 const COMPUTE: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 /// If a quota limits one of these resources, every container must specify it.
 const REQUIRED: [&str; 6] =
@@ -34,7 +34,7 @@ pub(crate) fn counts(name: &str) -> bool {
         || request.is_some_and(|name| huge(name) || is_extended(name))
 }
 
-fn is_extended(name: &str) -> bool {
+pub(crate) fn is_extended(name: &str) -> bool {
     name.starts_with(DEVICE_CLASS) || name.contains('/') && !name.contains("kubernetes.io/")
 }
 

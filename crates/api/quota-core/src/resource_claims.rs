@@ -1,20 +1,58 @@
 //! Quota usage of ResourceClaims: the maximum number of devices per DeviceClass.
+//!
+//! The devices also count as requests of their class's extended resource, so that a claim cannot
+//! bypass the quota on Pods' requests.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
+use alloc::vec::Vec;
 
+use jiff::Timestamp;
+use knarr_api_core::json::items;
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::resources::{ResourceList, add};
 use knarr_json_core::Value;
 
-use crate::text;
+use crate::pods::{self, DEVICE_CLASS, REQUESTS};
+use crate::{excess, text};
 
 const DEVICES: &str = ".deviceclass.resource.k8s.io/devices";
 /// The usage charged for `allocationMode: All`.
 const MAX_DEVICES: i64 = 32;
+/// Marks the claim that the scheduler made for a Pod's extended resources.
+const EXTENDED_CLAIM_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
+
+/// The other objects on which a ResourceClaim's usage depends.
+pub trait Related {
+    /// The DeviceClass with this name.
+    fn device_class(&self, name: &str) -> Option<Value>;
+    /// The Pod with this name in the quota's namespace.
+    fn pod(&self, name: &str) -> Option<Value>;
+    /// The ResourceClaims in the quota's namespace whose controller has this UID.
+    fn claims_controlled_by(&self, uid: &str) -> Vec<Value>;
+}
 
 pub(crate) fn counts(name: &str) -> bool {
-    name.ends_with(DEVICES)
+    name.ends_with(DEVICES) || is_extended_request(name)
+}
+
+/// Whether a quota name limits the requests of an extended resource.
+pub fn is_extended_request(name: &str) -> bool {
+    name.strip_prefix(REQUESTS).is_some_and(pods::is_extended)
+}
+
+pub(crate) fn usage(claim: &Value, related: Option<&dyn Related>, now: Timestamp) -> ResourceList {
+    let mut usage = devices_per_class(claim);
+    let Some(related) = related else { return usage };
+
+    let mut requests = extended_requests(&usage, related);
+    if let Some(pod) = pod_of_extended_claim(claim, related) {
+        // The Pod has already been charged for these.
+        requests = excess(&requests, &pods::usage(&pod, now));
+    }
+
+    add(&mut usage, &requests);
+    usage
 }
 
 fn devices(request: &Value) -> i64 {
@@ -25,7 +63,7 @@ fn devices(request: &Value) -> i64 {
     }
 }
 
-pub(crate) fn usage(claim: &Value) -> ResourceList {
+fn devices_per_class(claim: &Value) -> ResourceList {
     let mut usage = ResourceList::new();
     let requests = claim.pointer("/spec/devices/requests").and_then(Value::as_array);
     for request in requests.into_iter().flatten() {
@@ -46,4 +84,64 @@ pub(crate) fn usage(claim: &Value) -> ResourceList {
         add(&mut usage, &max_per_class.collect());
     }
     usage
+}
+
+/// The devices under both names of their class's extended resource, the explicit and the implicit.
+fn extended_requests(devices_per_class: &ResourceList, related: &dyn Related) -> ResourceList {
+    let mut requests = ResourceList::new();
+    for (name, count) in devices_per_class {
+        let class_name = name.strip_suffix(DEVICES).unwrap_or(name);
+        let class = related.device_class(class_name).unwrap_or_default();
+
+        let implicit = format!("{DEVICE_CLASS}{class_name}");
+        let explicit = class["spec"]["extendedResourceName"].as_str();
+        for resource in explicit.into_iter().chain([implicit.as_str()]) {
+            add(&mut requests, &[(format!("{REQUESTS}{resource}"), count.clone())].into());
+        }
+    }
+    requests
+}
+
+/// The Pod whose extended resources a claim stands for.
+fn pod_of_extended_claim(claim: &Value, related: &dyn Related) -> Option<Value> {
+    let owner = owning_pod(claim)?;
+    let pod = related.pod(text(owner, "/name"))?;
+
+    let is_its_claim = pod["metadata"]["uid"] == owner["uid"] && is_claim_of(&pod, claim, related);
+    is_its_claim.then_some(pod)
+}
+
+/// Anyone can write a claim's annotation and owner, so only one claim of a Pod qualifies: the one
+/// in the Pod's status, or else its first. A failed binding leaves a deleted claim in the status.
+fn is_claim_of(pod: &Value, claim: &Value, related: &dyn Related) -> bool {
+    let name = text(claim, "/metadata/name");
+    let name_in_status = text(pod, "/status/extendedResourceClaimStatus/resourceClaimName");
+    if name == name_in_status {
+        return true;
+    }
+
+    let mut stored = related.claims_controlled_by(text(pod, "/metadata/uid"));
+    stored.retain(|other| owning_pod(other).is_some());
+    if stored.iter().any(|other| text(other, "/metadata/name") == name_in_status) {
+        return false;
+    }
+
+    let first = stored.iter().map(seniority).min();
+    first.is_none_or(|(_, first_name)| first_name == name)
+}
+
+/// The reference to the Pod that controls a claim for extended resources.
+fn owning_pod(claim: &Value) -> Option<&Value> {
+    if claim["metadata"]["annotations"][EXTENDED_CLAIM_ANNOTATION] != "true" {
+        return None;
+    }
+
+    let mut owners = items(claim, "/metadata/ownerReferences");
+    let controller = owners.find(|owner| owner["controller"] == true)?;
+    (controller["kind"] == "Pod" && controller["apiVersion"] == "v1").then_some(controller)
+}
+
+/// Orders claims from the oldest to the newest.
+fn seniority(claim: &Value) -> (&str, &str) {
+    (text(claim, "/metadata/creationTimestamp"), text(claim, "/metadata/name"))
 }

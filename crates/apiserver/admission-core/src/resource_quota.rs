@@ -6,12 +6,13 @@
 
 use alloc::vec::Vec;
 
-use knarr_api_core::{ObjectKey, Status};
-use knarr_apiserver_context_core::lookup::core;
-use knarr_apiserver_context_core::object::{key_of, tree};
+use knarr_api_core::json::elements;
+use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
+use knarr_apiserver_context_core::lookup::{core, find};
+use knarr_apiserver_context_core::object::{field, key_of, tree};
 use knarr_apiserver_context_core::{Attributes, Context, Exchange, stored};
 use knarr_json_core::Value;
-use knarr_quota_core::{Evaluator, shown};
+use knarr_quota_core::{Evaluator, Related, shown};
 use knarr_strategies_core::ip_port_allocation::Charge;
 
 /// The charges of a write to the namespace's quotas. Fails if one would be exceeded.
@@ -48,7 +49,8 @@ fn charges_in(
     attributes: &Attributes<'_>,
     object: &Value,
 ) -> Result<Vec<Charge>, Status> {
-    let evaluator = Evaluator::of(attributes.resource);
+    let related = Stored { ctx, namespace: attributes.namespace };
+    let evaluator = Evaluator::of(attributes.resource).with_related(&related);
     let Some(kind) = core(ctx, "resourcequotas") else { return Ok(Vec::new()) };
     let is_charged = !attributes.namespace.is_empty()
         && evaluator.handles(attributes.subresource, object, attributes.old);
@@ -70,4 +72,39 @@ fn charges_in(
         charges.push(Charge { name, key: kv.key, revision: kv.mod_revision, value });
     }
     Ok(charges)
+}
+
+/// The stored objects, for a write in this namespace.
+struct Stored<'a> {
+    ctx: &'a Context,
+    namespace: &'a str,
+}
+
+impl Stored<'_> {
+    fn dra_kind(&self, resource: &str) -> Option<&Kind> {
+        let resource = GroupResource { group: "resource.k8s.io", resource };
+        self.ctx.catalog().preferred(resource).map(|kind| &**kind)
+    }
+}
+
+impl Related for Stored<'_> {
+    fn device_class(&self, name: &str) -> Option<Value> {
+        self.ctx.snapshot.tree(self.dra_kind("deviceclasses")?, &ObjectKey::new("", name))
+    }
+
+    fn pod(&self, name: &str) -> Option<Value> {
+        find(self.ctx, "pods", self.namespace, name)
+    }
+
+    fn claims_controlled_by(&self, uid: &str) -> Vec<Value> {
+        let Some(kind) = self.dra_kind("resourceclaims") else { return Vec::new() };
+        let claims = self.ctx.snapshot.prefix(&kind.namespace_prefix(self.namespace));
+
+        let is_controlled = |claim: &[u8]| {
+            let owners = field(claim, &["metadata", "ownerReferences"]);
+            elements(&owners).any(|owner| owner["controller"] == true && owner["uid"] == uid)
+        };
+        let controlled = claims.iter().filter(|claim| is_controlled(&claim.value));
+        controlled.filter_map(|claim| tree(&claim.value).ok()).collect()
+    }
 }

@@ -5,6 +5,7 @@ mod advisories;
 mod bindings;
 mod cluster;
 mod deleted_data;
+mod device_quotas;
 mod embedded_crds;
 mod expansion;
 mod field_index;

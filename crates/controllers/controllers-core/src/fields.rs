@@ -36,6 +36,7 @@ pub(crate) const VOLUME_ATTACHMENTS: Resource =
 pub(crate) const CSI_DRIVERS: Resource = Resource::new("storage.k8s.io/v1", "csidrivers");
 pub(crate) const RESOURCE_QUOTAS: Resource = Resource::new("v1", "resourcequotas");
 pub(crate) const DISRUPTION_BUDGETS: Resource = Resource::new("policy/v1", "poddisruptionbudgets");
+pub(crate) const DEVICE_CLASSES: Resource = Resource::new("resource.k8s.io/v1", "deviceclasses");
 pub(crate) const RESOURCE_CLAIMS: Resource = Resource::new("resource.k8s.io/v1", "resourceclaims");
 pub(crate) const RESOURCE_SLICES: Resource = Resource::new("resource.k8s.io/v1", "resourceslices");
 pub(crate) const RESOURCE_CLAIM_TEMPLATES: Resource =

@@ -16,9 +16,9 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use knarr_api_core::resources::resource_list;
-use knarr_api_core::{GroupResource, Resource, json};
+use knarr_api_core::{GroupResource, ObjectKey, Resource, json};
 use knarr_json_core::Value;
-use knarr_quota_core::{Evaluator, counted_pod_fields, recount};
+use knarr_quota_core::{Evaluator, Related, counted_pod_fields, is_extended_request, recount};
 use knarr_reconcile_core::{
     CUSTOM_KINDS, CachedObject, Controller, Ctx, DEFINITIONS, Delta, InformerCache, Key, Plan,
     Wake, Watch, Write,
@@ -26,7 +26,7 @@ use knarr_reconcile_core::{
 
 use crate::api;
 use crate::facts::{Phase, Pod};
-use crate::fields::{PODS, RESOURCE_QUOTAS, drop_missing};
+use crate::fields::{DEVICE_CLASSES, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, drop_missing};
 
 /// The pseudo-resource of work queue keys whose recount may only raise the usage.
 const RAISE_ONLY: Resource = Resource::new("v1", "resourcequotas/status");
@@ -44,6 +44,7 @@ pub fn controller(resources: &[Resource]) -> Controller {
     let counted = counted.map(|resource| Watch::new(*resource, Wake::With(quotas_of)));
     let mut watches = Vec::from([Watch::new(RESOURCE_QUOTAS, Wake::With(key_of_quota))]);
     watches.push(Watch::new(DEFINITIONS, Wake::With(quotas_of_definition)));
+    watches.push(Watch::new(DEVICE_CLASSES, Wake::With(quotas_of_device_class)));
     watches.extend(counted);
     Controller {
         name: "resourcequota-controller",
@@ -61,6 +62,16 @@ fn group_resource(resource: Resource) -> GroupResource<'static> {
 fn quotas_of_definition(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let name = format!("count/{}", delta.latest().key.name);
     let is_limited = |quota: &&CachedObject| quota.field(&["spec", "hard"]).get(&name).is_some();
+    let quotas = cache.all(RESOURCE_QUOTAS).filter(is_limited);
+    quotas.map(|quota| Key::new(RESOURCE_QUOTAS, quota.key.clone())).collect()
+}
+
+/// The quotas on extended resources, towards which a class's ResourceClaims may count.
+fn quotas_of_device_class(cache: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
+    let is_limited = |quota: &&CachedObject| {
+        let hard = resource_list(&quota.field(&["spec", "hard"]));
+        hard.keys().any(|name| is_extended_request(name))
+    };
     let quotas = cache.all(RESOURCE_QUOTAS).filter(is_limited);
     quotas.map(|quota| Key::new(RESOURCE_QUOTAS, quota.key.clone())).collect()
 }
@@ -195,7 +206,8 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 
     let tree = cached_quota.tree();
     let quota = api::ResourceQuota(&tree);
-    let mut status = recount(&tree, &groups, objects, ctx.now);
+    let related = Cached { cache, namespace: &cached_quota.key.namespace };
+    let mut status = recount(&tree, &groups, objects, &related, ctx.now);
 
     // A usage that cannot be counted stays as it is, or absent.
     let hard = resource_list(quota.spec().hard());
@@ -231,5 +243,28 @@ fn keep_charged_usage(status: &mut Value, quota: api::ResourceQuota<'_>) {
         if charged.get(&name).is_some_and(|charged| *charged > counted) {
             status["used"][&name] = quota.status().used()[&name].clone();
         }
+    }
+}
+
+/// The cached objects, for a quota in this namespace.
+struct Cached<'a> {
+    cache: &'a InformerCache,
+    namespace: &'a str,
+}
+
+impl Related for Cached<'_> {
+    fn device_class(&self, name: &str) -> Option<Value> {
+        self.cache.get(DEVICE_CLASSES, &ObjectKey::new("", name)).map(CachedObject::tree)
+    }
+
+    fn pod(&self, name: &str) -> Option<Value> {
+        self.cache.get(PODS, &ObjectKey::new(self.namespace, name)).map(CachedObject::tree)
+    }
+
+    fn claims_controlled_by(&self, uid: &str) -> Vec<Value> {
+        let is_controlled =
+            |claim: &&CachedObject| claim.meta.controller().is_some_and(|owner| *owner.uid == *uid);
+        let claims = self.cache.in_namespace(RESOURCE_CLAIMS, self.namespace);
+        claims.filter(is_controlled).map(CachedObject::tree).collect()
     }
 }

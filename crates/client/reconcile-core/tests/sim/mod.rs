@@ -64,7 +64,7 @@ const KINDS: [(&str, &str, &str, bool); 36] = [
 ];
 /// Kinds that the generic controllers do not watch: Events, which have their own controller, and
 /// custom kinds, which need a CRD.
-const OTHERS: [(&str, &str, &str, bool); 22] = [
+const OTHERS: [(&str, &str, &str, bool); 23] = [
     ("apiregistration.k8s.io/v1", "APIService", "apiservices", false),
     (
         "admissionregistration.k8s.io/v1",
@@ -85,6 +85,7 @@ const OTHERS: [(&str, &str, &str, bool); 22] = [
     ("certificates.k8s.io/v1", "PodCertificateRequest", "podcertificaterequests", true),
     ("storagemigration.k8s.io/v1", "StorageVersionMigration", "storageversionmigrations", false),
     ("resource.k8s.io/v1", "DeviceTaintRule", "devicetaintrules", false),
+    ("resource.k8s.io/v1", "DeviceClass", "deviceclasses", false),
     ("resource.k8s.io/v1", "ResourceClaim", "resourceclaims", true),
     ("resource.k8s.io/v1", "ResourceClaimTemplate", "resourceclaimtemplates", true),
     ("resource.k8s.io/v1", "ResourceSlice", "resourceslices", false),
