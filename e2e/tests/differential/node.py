@@ -89,6 +89,8 @@ class Node:
         self.records = Path(directory or records.HERE / "node")
         node = self.client.request("GET", "/api/v1/nodes")["items"][0]
         self.name = node["metadata"]["name"]
+        # A Pod that is bound while the node still has the not-ready taint gets an extra Event.
+        wait_until("the node has no taint", self.is_untainted)
         self.limits = {} if self.is_complete else default_limits(node["status"]["allocatable"])
         self.host_directory = f"{os.path.dirname(kubeconfig)}/host-{os.getpid()}"
         os.makedirs(f"{self.host_directory}/local")
@@ -98,6 +100,9 @@ class Node:
         self.deleted = set()
         spawn(self.watch_pods)
         spawn(self.watch_events)
+
+    def is_untainted(self) -> bool:
+        return not self.client.request("GET", f"/api/v1/nodes/{self.name}")["spec"].get("taints")
 
     def watch_pods(self):
         for event, pod in self.client.watch("/api/v1/pods"):
