@@ -33,8 +33,8 @@ pub(crate) fn remove_sandbox(hierarchies: &Hierarchies, dir: &SandboxDir) -> io:
     state::remove_dir(&dir.0)
 }
 
-/// Unpins a sandbox's network namespace, kills its processes (the shim last), and removes its
-/// cgroups.
+/// Unpins a sandbox's network namespace, kills its containers and then its shim, and removes
+/// its cgroups.
 ///
 /// The Pod's cgroup stays while another sandbox of the same Pod uses it.
 pub(crate) fn take_down(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Result<()> {
@@ -54,12 +54,16 @@ fn remove_groups(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Result<()> 
         Err(error) => return Err(error),
     };
 
-    let containers = dir.container_ids()?.into_iter();
-    let mut groups: Vec<String> =
-        containers.map(|id| format!("{}/{id}", spec.cgroup_parent)).collect();
-    groups.push(spec.cgroup.clone());
+    let ids = dir.container_ids()?;
+    let containers: Vec<String> =
+        ids.iter().map(|id| format!("{}/{id}", spec.cgroup_parent)).collect();
+    for group in &containers {
+        hierarchies.kill(group)?;
+    }
 
-    for group in &groups {
+    // Until the shim is gone it may serve a start request, which creates and fills a container's
+    // cgroup again.
+    for group in [&spec.cgroup].into_iter().chain(&containers) {
         hierarchies.kill(group)?;
         hierarchies.remove(group)?;
     }

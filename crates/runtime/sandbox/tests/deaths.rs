@@ -1,11 +1,12 @@
 //! Crashes of agents and shims: containers survive or end as promised, and nothing is left behind.
 
 use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
 use knarr_oci_core::cri::*;
 use knarr_oci_core::spec::NetworkNs;
-use knarr_sandbox::{Error, Event, cleanup};
+use knarr_sandbox::{Error, Event, Hierarchies, cleanup};
 use knarr_test_runner::wait::{PATIENCE, eventually};
 
 use crate::support::{ExecSync, Fixture, probe};
@@ -316,6 +317,33 @@ fn cleanup_removes_a_whole_instance() {
     cleanup(&fixture.state_dir()).unwrap();
     fixture.assert_clean();
     assert!(!fixture.state_dir().exists());
+}
+
+#[test]
+fn cleanup_removes_cgroups_that_the_shim_creates_meanwhile() {
+    let mut fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let containers = [(); 8].map(|()| fixture.start(&sandbox, &probe(&["deaf", "pause"])));
+    fixture.close();
+
+    // A shim still serves the start requests of an agent that has exited. This process creates
+    // cgroups in the same way, until the shim's cgroup is killed.
+    let hierarchies = Hierarchies::detect().unwrap();
+    let (_, pod_dir) = hierarchies.below(&fixture.group()).roots().remove(0);
+    let mut creator = Command::new("sh")
+        .args(["-c", r#"read -r line; while :; do mkdir -p "$@"; done"#, "sh"])
+        .args(containers.map(|id| pod_dir.join(id)))
+        .stdin(std::process::Stdio::piped())
+        .spawn()
+        .unwrap();
+    let shim_group = format!("{}/{sandbox}", fixture.group());
+    hierarchies.add(&shim_group, creator.id().cast_signed()).unwrap();
+    drop(creator.stdin.take());
+
+    cleanup(&fixture.state_dir()).unwrap();
+
+    creator.wait().unwrap();
+    fixture.assert_clean();
 }
 
 #[test]
