@@ -293,7 +293,8 @@ fn routes_to_other_nodes_are_restored_after_a_link_flap_or_flush() {
         });
         let before = routes();
 
-        second("ip link set eth0 down");
+        // The new MTU changes what the node wants to install while its route is lost.
+        second("ip link set eth0 down mtu 1400");
         up.line("the failure", |line| line.contains("failed to change the routes"));
         second("ip link set eth0 up");
         eventually(PATIENCE, "the second node's route is back", || routes() == before);

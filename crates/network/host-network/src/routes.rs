@@ -6,7 +6,7 @@
 mod annotations;
 mod probing;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -84,6 +84,8 @@ struct Routes {
     done: bool,
     /// The last applied plan, and the uplink's MTU at that time.
     applied: Option<(RoutePlan, u32)>,
+    /// The routes of the last applied plan that every plan since has kept.
+    installed: BTreeSet<PodRoute>,
     /// Routes that were found changed and are not restored yet.
     drifted: Vec<PodRoute>,
     /// The last failure, which is not logged again at each retry.
@@ -230,6 +232,7 @@ impl Routes {
             tunnel_error: None,
             done: false,
             applied: None,
+            installed: BTreeSet::new(),
             drifted: Vec::new(),
             failure: String::new(),
             started: Instant::now(),
@@ -344,12 +347,12 @@ impl Routes {
     /// Updates the routes and returns the connected subnets.
     async fn sync(&mut self) -> Result<Vec<Cidr>, NetError> {
         let (links, wanted) = self.plan().await?;
-        // Drift is only meaningful while the plan is unchanged.
         self.applied.take_if(|applied| *applied != wanted);
         let (plan, mtu) = wanted;
+        self.installed.retain(|route| plan.routes.contains(route));
         // A commit for another reason may be the first to see that routes were changed.
-        if self.applied.is_some() && self.drifted.is_empty() {
-            self.drifted = self.network.drifted_pod_routes(&self.config.instance, &plan).await?;
+        if self.drifted.is_empty() {
+            self.drifted = self.find_drift(&plan).await?;
         }
 
         let result = self.network.set_pod_routes(&self.config.instance, &plan).await;
@@ -375,8 +378,23 @@ impl Routes {
                 if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
             HostNetwork::current().restored(&format!("routes to other nodes: {first}{more}"));
         }
+        self.installed.clone_from(&plan.routes);
         self.applied = Some((plan, mtu));
         Ok(links)
+    }
+
+    /// The routes in which the kernel differs from `plan`, apart from the plan's own changes.
+    async fn find_drift(&self, plan: &RoutePlan) -> Result<Vec<PodRoute>, NetError> {
+        let is_new_plan = self.applied.is_none();
+        if is_new_plan && self.installed.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let mut drifted = self.network.drifted_pod_routes(&self.config.instance, plan).await?;
+        if is_new_plan {
+            drifted.retain(|route| self.installed.contains(route));
+        }
+        Ok(drifted)
     }
 
     async fn configure_uplinks(&self, plan: &RoutePlan) {
