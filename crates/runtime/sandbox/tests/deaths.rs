@@ -1,6 +1,7 @@
 //! Crashes of agents and shims: containers survive or end as promised, and nothing is left behind.
 
 use std::fs;
+use std::io::Write;
 use std::process::Command;
 use std::time::Duration;
 
@@ -331,14 +332,14 @@ fn cleanup_removes_cgroups_that_the_shim_creates_meanwhile() {
     let hierarchies = Hierarchies::detect().unwrap();
     let (_, pod_dir) = hierarchies.below(&fixture.group()).roots().remove(0);
     let mut creator = Command::new("sh")
-        .args(["-c", r#"read -r line; while :; do mkdir -p "$@"; done"#, "sh"])
+        .args(["-c", r#"read -r line && while :; do mkdir -p "$@"; done"#, "sh"])
         .args(containers.map(|id| pod_dir.join(id)))
         .stdin(std::process::Stdio::piped())
         .spawn()
         .unwrap();
     let shim_group = format!("{}/{sandbox}", fixture.group());
     hierarchies.add(&shim_group, creator.id().cast_signed()).unwrap();
-    drop(creator.stdin.take());
+    creator.stdin.take().unwrap().write_all(b"start\n").unwrap();
 
     cleanup(&fixture.state_dir()).unwrap();
 
