@@ -62,6 +62,9 @@ fn opens_the_state_of(machine: &Machine, release: &str) {
         fs::write(machine.path("data/new-ca"), "").unwrap();
     }
 
+    // Only a cluster that 0.4.0 or later created keeps deleted volumes by default.
+    let kept_before = if release == "6aee39f7" { "true" } else { "" };
+
     machine.knarr("check upgrade @data @root").success();
     machine.import("busybox");
     // The node's name is the stored one.
@@ -70,7 +73,7 @@ fn opens_the_state_of(machine: &Machine, release: &str) {
     machine.wait("pod/rich", "jsonpath={.status.containerStatuses[0].restartCount}=1");
     machine.wait("pod/batch", "jsonpath={.status.phase}=Failed");
     assert_objects_work(machine);
-    assert_eq!(keep_deleted(machine), "");
+    assert_eq!(keep_deleted(machine), kept_before);
     let log = up.output();
     assert!(
         !log.contains("cannot be read")
@@ -100,6 +103,11 @@ fn state_of_format_3_is_opened() {
 #[test]
 fn state_of_format_4_is_opened() {
     alone(|machine| opens_the_state_of(machine, "53f747aa"));
+}
+
+#[test]
+fn state_of_format_5_is_opened() {
+    alone(|machine| opens_the_state_of(machine, "6aee39f7"));
 }
 
 #[test]

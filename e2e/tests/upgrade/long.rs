@@ -134,6 +134,11 @@ fn running_node_of_format_4_is_upgraded() {
     alone(|machine| upgrade_a_node(machine, "53f747aa"));
 }
 
+#[test]
+fn running_node_of_format_5_is_upgraded() {
+    alone(|machine| upgrade_a_node(machine, "6aee39f7"));
+}
+
 /// Starts at format 2, because format 1 had no groups.
 #[test]
 fn group_of_format_2_is_upgraded_member_by_member() {
