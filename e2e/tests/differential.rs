@@ -1,5 +1,6 @@
-//! Compares the controllers, the scheduler, the node and kube-proxy with upstream's. The scenarios
-//! and upstream's recorded answers are in `differential/`; `long.rs` runs upstream itself.
+//! Compares field management, the controllers, the scheduler, the node and kube-proxy with
+//! upstream's. The scenarios and upstream's recorded answers are in `differential/`; `long.rs` runs
+//! upstream itself.
 
 mod long;
 
@@ -72,6 +73,15 @@ fn service_proxy_matches_upstream() {
     alone(|machine| {
         let _running = start_proxy(machine, &mut machine.command("kube-proxy @root"));
         play(machine, "proxy.py", "replay", ALL, &[]);
+    });
+}
+
+#[test]
+fn managed_fields_match_upstream() {
+    alone(|machine| {
+        let server = machine.start("kube-apiserver @data @kubeconfig --bind-address 127.0.0.1");
+        server.line("Ready", |line| line.starts_with("Ready"));
+        play(machine, "managed_fields.py", "replay", ALL, &[]);
     });
 }
 

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::kubeadm::cluster::Implementation::Upstream;
 use crate::kubeadm::cluster::{
-    API_SERVER, CONTROLLER_MANAGER, Cluster, KUBELET, NODE, PROXY, upstream,
+    API_SERVER, CONTROLLER_MANAGER, Cluster, KUBELET, NODE, PROXY, SCHEDULER, upstream,
 };
 
 fn mode() -> &'static str {
@@ -58,6 +58,17 @@ fn controller_records_are_upstreams_answers() {
             ALL,
             &[],
         );
+    });
+}
+
+#[test]
+fn managed_fields_records_are_upstreams_answers() {
+    alone_within(TIME_LIMIT, |machine| {
+        let mut cluster = Cluster::without_node(machine);
+        cluster.stop(CONTROLLER_MANAGER);
+        cluster.stop(SCHEDULER);
+        let mut script = script("managed_fields.py");
+        play_with(script.env("REPLAY_ON_UPSTREAM", "1"), machine, mode(), ALL, &[]);
     });
 }
 

@@ -15,7 +15,7 @@ use super::host;
 pub(crate) const NODE: &str = "node-1";
 pub(crate) const API_SERVER: &str = "kube-apiserver";
 pub(crate) const CONTROLLER_MANAGER: &str = "kube-controller-manager";
-pub(super) const SCHEDULER: &str = "kube-scheduler";
+pub(crate) const SCHEDULER: &str = "kube-scheduler";
 pub(crate) const KUBELET: &str = "kubelet";
 pub(crate) const PROXY: &str = "kube-proxy";
 
@@ -101,7 +101,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    pub(super) fn stop(&mut self, component: &str) {
+    pub(crate) fn stop(&mut self, component: &str) {
         // Upstream's API server waits a minute for its watches after SIGTERM.
         let signal = if component == API_SERVER { Signal::KILL } else { Signal::TERM };
         if let Some(mut process) = self.running.remove(component) {

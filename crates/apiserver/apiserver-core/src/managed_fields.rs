@@ -19,7 +19,7 @@ use knarr_json_core::{Value, json};
 use knarr_schema_core::TypeId;
 use spin::Mutex;
 
-use crate::subresource::Subresource;
+use crate::subresource::{Subresource, replicas_path};
 
 const MANAGED_FIELDS: [&str; 2] = ["metadata", "managedFields"];
 /// The maximum length of a manager's name, in bytes.
@@ -211,7 +211,11 @@ impl ManagedFields<'_> {
 
     fn scale<T>(&self, act: impl FnOnce(&fieldmanager::Scale<'_>) -> T) -> T {
         let versions = &self.served(Subresource::Object);
-        act(&fieldmanager::Scale { versions, api_version: &self.kind.api_version() })
+        act(&fieldmanager::Scale {
+            versions,
+            api_version: &self.kind.api_version(),
+            replicas_path: &|version| replicas_path(versions.kind_in(version)?),
+        })
     }
 
     /// The subresource's view of the object, such as its Scale.
@@ -262,16 +266,15 @@ impl ManagedFields<'_> {
         object: &mut Value,
     ) {
         let of_object = &live["metadata"]["managedFields"];
-        let sent = match sent {
-            Some(sent) if self.subresource.projects() => {
-                Some(self.scale(|scale| scale.to_object(of_object, &sent)))
-            }
-            sent => sent,
-        };
+        let mut entries = sent.unwrap_or_default();
+        if self.subresource.projects() {
+            entries = self.scale(|scale| scale.to_object(of_object, &entries));
+        }
 
-        match sent.filter(|list| list.as_array().is_some_and(|list| !list.is_empty())) {
-            Some(list) => set(object, &MANAGED_FIELDS, list),
-            None => drop(take(object)),
+        if entries.as_array().is_some_and(|entries| !entries.is_empty()) {
+            set(object, &MANAGED_FIELDS, entries);
+        } else {
+            take(object);
         }
     }
 }

@@ -156,15 +156,12 @@ impl Subresource {
             Self::Whole => sent,
             Self::Status => with_status_and_metadata(live, sent),
             Self::Scale => {
-                let path: Vec<&str> = match &kind.definition.scale {
-                    Some(paths) => paths.spec_replicas.iter().map(|name| &**name).collect(),
-                    None => Vec::from(["spec", "replicas"]),
-                };
-
                 // A Scale omits zero replicas when it is encoded.
                 let replicas = sent["spec"]["replicas"].as_i64().unwrap_or(0);
                 let mut object = live.clone();
-                set(&mut object, &path, replicas.into());
+                if let Some(path) = replicas_path(kind) {
+                    set(&mut object, &path, replicas.into());
+                }
                 object
             }
             Self::Finalize => with_sent_field(&["spec", "finalizers"]),
@@ -176,6 +173,14 @@ impl Subresource {
             Self::EphemeralContainers => with_sent_field(&["spec", "ephemeralContainers"]),
             Self::Resize => resized(live, &sent),
         }
+    }
+}
+
+/// The field that a kind's Scale sets; `None` if it has no Scale.
+pub(crate) fn replicas_path(kind: &Kind) -> Option<Vec<&str>> {
+    match &kind.definition.scale {
+        Some(paths) => Some(paths.spec_replicas.iter().map(|name| &**name).collect()),
+        None => kind.subresource("scale").map(|_| Vec::from(["spec", "replicas"])),
     }
 }
 

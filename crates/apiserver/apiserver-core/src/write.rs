@@ -490,6 +490,7 @@ impl Write {
 
         let id = self.object_type(ctx)?;
         codec::apply_defaults(ctx, id, &mut tree)?;
+        self.merge_write_only_fields(&mut tree);
         ctx.schema().normalize(id, &mut tree);
         self.update_managed_fields(ctx, None, &mut tree, sent_managed_fields);
         Ok(tree)
@@ -622,6 +623,7 @@ impl Write {
         // Normalize first: an omitted empty field is no change.
         let sent_type = self.type_id(ctx)?;
         codec::apply_defaults(ctx, sent_type, &mut sent)?;
+        self.merge_write_only_fields(&mut sent);
         ctx.schema().normalize(sent_type, &mut sent);
 
         match self.subresource {

@@ -267,7 +267,7 @@ static STRATEGIES: &[Strategy] = &[
         ..row("", "configmaps")
     },
     Strategy {
-        prepare: |_, _, tree| secret(tree),
+        prepare: |_, _, tree| merge_string_data(tree),
         validate: |attributes, tree, out| config::validate_secret(tree, attributes.old, out),
         ..row("", "secrets")
     },
@@ -728,7 +728,7 @@ fn validate_namespace_finalizers(tree: &Value, out: &mut Causes) {
 }
 
 /// Merges a Secret's write-only `stringData` into `data`.
-fn secret(tree: &mut Value) {
+pub fn merge_string_data(tree: &mut Value) {
     use base64::Engine;
     let Some(plain) = knarr_apiserver_context_core::object::remove(tree, &["stringData"]) else {
         return;

@@ -51,6 +51,13 @@ impl Write {
         Ok(live)
     }
 
+    /// Upstream does this while it decodes, so field managers and admission see only the result.
+    pub(super) fn merge_write_only_fields(&self, tree: &mut Value) {
+        if self.kind.group.is_empty() && self.kind.plural == "secrets" {
+            knarr_strategies_core::merge_string_data(tree);
+        }
+    }
+
     /// The type of the subresource's body.
     pub(super) fn type_id(&self, ctx: &Context) -> Result<TypeId, Status> {
         match self.subresource {

@@ -1,0 +1,1 @@
+"""The resources and the writes that managed_fields.py compares."""
