@@ -244,3 +244,49 @@ fn check_upgrade_lists_the_objects_that_it_affects() {
         );
     });
 }
+
+#[test]
+fn check_upgrade_prints_a_repair_for_lost_field_managers() {
+    alone(|machine| {
+        let _server = ready(&mut machine.command("kube-apiserver @data @kubeconfig"));
+        let apply = |name: &str, container: &str| {
+            let manifest = format!(
+                "{{apiVersion: apps/v1, kind: Deployment, metadata: {{name: {name}}},
+                  spec: {{selector: {{matchLabels: {{a: b}}}}, template: {{
+                    metadata: {{labels: {{a: b}}}}, spec: {{containers: [{container}]}}}}}}}}"
+            );
+            fs::write(machine.path("manifest.yaml"), manifest).unwrap();
+            let mut command = machine.kubectl_command("apply --server-side -f");
+            Outcome::of(command.arg(machine.path("manifest.yaml")))
+        };
+        let current = "{name: c, image: 'web:1', args: [old]}";
+        let next = "{name: c, image: 'web:2'}";
+
+        for name in ["erased", "applied-since", "scaled"] {
+            apply(name, current).success();
+        }
+        // What scaling did in release 0.4.0.
+        for name in ["erased", "applied-since"] {
+            let erase = r#"{"metadata":{"managedFields":[{}]}}"#;
+            machine.kubectl(&format!("patch deployment {name} -p {erase}"));
+            assert!(apply(name, next).failure().contains("before-first-apply"));
+        }
+        apply("applied-since", current).success();
+        machine.kubectl("scale deployment scaled --replicas 0");
+
+        let warnings = machine.knarr("check upgrade @data @root").success();
+        let commands = Vec::from_iter(warnings.lines().filter_map(|line| line.split('`').nth(1)));
+        assert_eq!(commands.len(), 2, "{warnings}");
+        for command in commands {
+            machine.kubectl(&command.strip_prefix("kubectl ").unwrap().replace('\'', ""));
+        }
+
+        for name in ["erased", "applied-since", "scaled"] {
+            apply(name, current).success();
+            apply(name, next).success();
+            let container = ".spec.template.spec.containers[0]['image','args']";
+            assert_eq!(machine.value(&format!("deployment/{name}"), container), "web:2");
+        }
+        assert!(!machine.knarr("check upgrade @data @root").success().contains("warning"));
+    });
+}

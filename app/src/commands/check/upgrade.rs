@@ -1,5 +1,6 @@
 //! `knarr check upgrade`: checks that this version can use the state on this machine.
 
+mod field_managers;
 mod objects;
 
 use std::path::Path;

@@ -11,6 +11,8 @@ use knarr_schema_core::{content_fields, is_bare_schema};
 use knarr_store::Past;
 use knarr_store::mvcc::KeyRange;
 
+use super::field_managers::{lost_managers, scalable_resources};
+
 const CRDS: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/";
 
 /// Why an object needs attention before an upgrade.
@@ -73,19 +75,38 @@ pub(crate) fn warnings(data: &Path) -> Result<Vec<String>, Fatal> {
     };
 
     for (prefix, kind, check) in CHECKS {
-        for stored in past.state(&KeyRange::prefix(prefix), past.newest())?.kvs {
-            let problem = match serde_json::from_slice(&stored.value) {
-                Ok(ingress) if kind == "ingress" && is_foreign(&ingress) => None,
-                Ok(object) => check(&object, &ports),
-                Err(_) => Some("not checked: it is encrypted".to_owned()),
-            };
-            let name = String::from_utf8_lossy(&stored.key[prefix.len()..]);
-            warnings.extend(problem.map(|problem| format!("{kind} {name}: {problem}")));
-        }
+        warnings.extend(check_each(&past, prefix, kind, |object| match kind {
+            "ingress" if is_foreign(object) => None,
+            _ => check(object, &ports),
+        })?);
     }
 
-    for crd in objects(&past, CRDS)?.iter().filter(|crd| has_bare_schema(crd)) {
+    let crds = objects(&past, CRDS)?;
+    for crd in crds.iter().filter(|crd| has_bare_schema(crd)) {
         warnings.extend(pruning_warnings(&past, crd)?);
+    }
+    for (prefix, resource) in scalable_resources(&crds) {
+        let check = |object: &Value| lost_managers(&resource, object);
+        warnings.extend(check_each(&past, &prefix, &resource, check)?);
+    }
+    Ok(warnings)
+}
+
+/// The warnings of one check, for the objects under a key prefix.
+fn check_each(
+    past: &Past,
+    prefix: &str,
+    kind: &str,
+    check: impl Fn(&Value) -> Option<String>,
+) -> Result<Vec<String>, Fatal> {
+    let mut warnings = Vec::new();
+    for stored in past.state(&KeyRange::prefix(prefix.to_owned()), past.newest())?.kvs {
+        let problem = match serde_json::from_slice(&stored.value) {
+            Ok(object) => check(&object),
+            Err(_) => Some("not checked: it is encrypted".to_owned()),
+        };
+        let name = String::from_utf8_lossy(&stored.key[prefix.len()..]);
+        warnings.extend(problem.map(|problem| format!("{kind} {name}: {problem}")));
     }
     Ok(warnings)
 }
