@@ -2,6 +2,8 @@
 //!
 //! The caller names a past revision, and must be allowed to read the claim as it was then. So the
 //! proof of ownership is the history, and nothing that a tenant can write on a new claim.
+//! Reading a claim shows none of its files, so the volume of an earlier namespace also needs the
+//! right to create claims in all namespaces.
 //!
 //! It is authorized as the claim itself, so that existing roles grant it. It is not in the catalog
 //! of kinds, so discovery and OpenAPI stay as upstream's.
@@ -27,6 +29,8 @@ use crate::write::{Operation, Write};
 use crate::{auth, past};
 
 const VOLUMES: GroupResource<'_> = GroupResource { group: "", resource: "persistentvolumes" };
+const EARLIER_NAMESPACE: &str = "the volume belonged to an earlier namespace of this name: handing \
+    it back needs the right to create claims in all namespaces";
 
 pub(crate) fn is_requested(request: &Request, info: &RequestInfo) -> bool {
     info.subresource == SUBRESOURCE
@@ -69,6 +73,10 @@ pub(crate) async fn serve(
         // The claim must come from the namespace whose history the caller may read.
         if past::hidden_until(&ctx, user, &read, revision).is_some() {
             return Err(Status::expired(String::from("the namespace was replaced meanwhile")));
+        }
+        let create = RequestInfo { verb: "create", ..read.clone() };
+        if info.verb == "create" && past::hidden_until(&ctx, user, &create, revision).is_some() {
+            return Err(Status::new(Reason::Forbidden, EARLIER_NAMESPACE));
         }
         (current(&ctx, &claims, &info.object)?, current(&ctx, &volumes, &key)?)
     };

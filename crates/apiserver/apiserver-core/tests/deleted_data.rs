@@ -1,7 +1,8 @@
 //! Access to the data that outlives an object: kept volumes and log tails.
 
 use knarr_api_core::ObjectKey;
-use knarr_apiserver_core::Method;
+use knarr_apiserver_core::{Body, Method};
+use knarr_history_core::TIMELINE_PATH;
 use knarr_json_core::{Value, json};
 use knarr_pod_api_core::kept_volumes::{self, FINALIZER, is_kept};
 use knarr_pod_api_core::storage::{LOCAL_PATH_PROVISIONER, PROVISIONED_BY};
@@ -69,7 +70,13 @@ fn release(cluster: &mut Cluster) {
 /// Also returns a revision at which the volume was bound.
 fn with_kept_volume() -> (Cluster, u64) {
     let mut cluster = cluster_with_users();
-    create_claim(&mut cluster, "2Gi");
+    let bound_at = keep_volume(&mut cluster);
+    (cluster, bound_at)
+}
+
+/// Returns a revision at which the volume was bound.
+fn keep_volume(cluster: &mut Cluster) -> u64 {
+    create_claim(cluster, "2Gi");
     let uid = cluster.get(CLAIM)["metadata"]["uid"].clone();
     cluster.create(&json!({"apiVersion": "v1", "kind": "PersistentVolume",
         "metadata": {"name": "pvc-a", "annotations": {PROVISIONED_BY: LOCAL_PATH_PROVISIONER}},
@@ -79,8 +86,8 @@ fn with_kept_volume() -> (Cluster, u64) {
             "claimRef": {"namespace": "shop", "name": "data", "uid": uid}}}));
 
     let revision = cluster.keyspace().revision().0;
-    release(&mut cluster);
-    (cluster, revision)
+    release(cluster);
+    revision
 }
 
 /// The state in the answer, or its status code.
@@ -165,4 +172,116 @@ fn log_of_a_deleted_pod_needs_access_to_logs_and_to_its_namespace() {
     replace_shop(&mut cluster);
     assert!(read(&mut cluster, "tenant").contains("410 Expired"));
     assert!(read(&mut cluster, "operator").contains(&on_node));
+}
+
+/// Binds a user to a ClusterRole. An empty namespace binds it in all of them.
+fn grant(cluster: &mut Cluster, user: &str, role: &str, namespace: &str) {
+    let kind = if namespace.is_empty() { "ClusterRoleBinding" } else { "RoleBinding" };
+    cluster.create(&json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": kind,
+        "metadata": {"name": user, "namespace": namespace},
+        "roleRef": {"kind": "ClusterRole", "name": role},
+        "subjects": [{"kind": "User", "name": user}]}));
+}
+
+/// Whether a user may do something in the live namespace of another tenant.
+fn may_elsewhere(cluster: &mut Cluster, user: &str, (verb, resource): (&str, &str)) -> bool {
+    let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
+    let review = json!({"spec": {"resourceAttributes": {"namespace": "default", "verb": verb,
+        "resource": resource, "subresource": subresource}}});
+    let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
+    let sent = ScriptRequest { user: user.into(), ..ScriptRequest::new(Method::Post, path) };
+    let response = cluster.call(sent.request(), &review.to_string());
+    let review: Value = serde_json::from_slice(&response.bytes().unwrap()).unwrap();
+    review["status"]["allowed"].as_bool().unwrap()
+}
+
+/// Whether a request is served, with `evidence` of the earlier namespace in its response.
+fn reveals(
+    cluster: &mut Cluster,
+    user: &str,
+    method: Method,
+    target: &str,
+    evidence: &str,
+) -> bool {
+    let sent = ScriptRequest { user: user.into(), ..ScriptRequest::new(method, target) };
+    let response = cluster.call(sent.request(), "");
+    match &response.body {
+        Body::Watch(spec) => spec.hidden_until.is_none(),
+        Body::Proxy(_) => true,
+        _ if response.code >= 300 => false,
+        _ => String::from_utf8_lossy(&response.bytes().unwrap()).contains(evidence),
+    }
+}
+
+#[test]
+fn no_pair_of_built_in_roles_reaches_more_of_an_earlier_namespace_than_of_a_live_one() {
+    let mut cluster = cluster_with_users();
+    cluster.create(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"}}));
+    for mut object in [
+        json!({"kind": "ServiceAccount", "metadata": {"name": "default"}}),
+        json!({"kind": "Secret", "metadata": {"name": "former"}}),
+        json!({"kind": "Pod", "metadata": {"name": "former"},
+            "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "i"}]}}),
+    ] {
+        object["apiVersion"] = "v1".into();
+        object["metadata"]["namespace"] = "shop".into();
+        cluster.create(&object);
+    }
+    let at = keep_volume(&mut cluster);
+    for object in ["secrets/former", "pods/former?gracePeriodSeconds=0"] {
+        cluster.send(&ScriptRequest::new(Method::Delete, &format!("{SHOP}/{object}")));
+    }
+    replace_shop(&mut cluster);
+    create_claim(&mut cluster, "2Gi");
+
+    let secrets = format!("{SHOP}/secrets");
+    let kept = kept_volumes::path(&ObjectKey::new("shop", "data"), at);
+    let named = "resource=secrets&namespace=shop&name=former";
+    let [get, list, watch] = ["get", "list", "watch"].map(|verb| (verb, "secrets"));
+    let [get_claims, create_claims] =
+        ["get", "create"].map(|verb| (verb, "persistentvolumeclaims"));
+    // The target, what it reveals, and the rights that reveal as much of a live namespace.
+    let reads: [(String, &str, &[(&str, &str)]); 10] = [
+        (format!("/at/{at}{secrets}/former"), "former", &[get]),
+        (format!("/at/{at}{secrets}"), "former", &[list]),
+        (format!("{secrets}?resourceVersion={at}&resourceVersionMatch=Exact"), "former", &[list]),
+        (format!("{secrets}?watch=1&resourceVersion={at}"), "", &[watch]),
+        (format!("/history/diff?{named}&since={at}"), "former", &[get]),
+        (
+            format!("/history/diff?resource=namespaces&name=shop&since={at}"),
+            r#""kind":"Secret""#,
+            &[("get", "namespaces"), list],
+        ),
+        (format!("{TIMELINE_PATH}?{named}"), "former", &[get]),
+        (format!("{TIMELINE_PATH}?resource=secrets&namespace=shop"), "former", &[list]),
+        (format!("/at/{at}{SHOP}/pods/former/log"), "", &[("get", "pods/log")]),
+        (kept.clone(), "Kept", &[get_claims]),
+    ];
+    let hand_back = (format!("{kept}&dryRun=All"), "Bound", &[get_claims, create_claims][..]);
+    let doors = reads.iter().map(|door| (Method::Get, door)).chain([(Method::Post, &hand_back)]);
+    let doors = Vec::from_iter(doors);
+
+    // cluster-admin in the namespace includes every other role there.
+    let user_facing = ["view", "edit", "admin", "cluster-admin"];
+    let roles = cluster.get("/apis/rbac.authorization.k8s.io/v1/clusterroles");
+    let roles = roles["items"].as_array().unwrap().iter();
+    let mut pairs = Vec::from_iter(
+        roles.map(|role| ("cluster-admin", role["metadata"]["name"].as_str().unwrap())),
+    );
+    pairs.extend(user_facing[..3].iter().flat_map(|local| user_facing.map(|wide| (*local, wide))));
+
+    for (number, (local_role, wide_role)) in pairs.into_iter().enumerate() {
+        let user = format!("user-{number}");
+        grant(&mut cluster, &user, local_role, "shop");
+        grant(&mut cluster, &user, wide_role, "");
+
+        for (method, (target, evidence, rights)) in &doors {
+            let expected = rights.iter().all(|right| may_elsewhere(&mut cluster, &user, *right));
+            assert_eq!(
+                reveals(&mut cluster, &user, *method, target, evidence),
+                expected,
+                "{local_role} in shop and {wide_role} everywhere: {method:?} {target}"
+            );
+        }
+    }
 }
