@@ -11,7 +11,8 @@ use knarr_history_core::is_terminating;
 
 use crate::api::{Api, StepError, get};
 use crate::kinds::Stage;
-use crate::plan::{Action, Plan, about};
+use crate::owned_claims::OwnedClaims;
+use crate::plan::{Action, NOT_PRUNED, Plan, about};
 use crate::task::{TERMINATING, Task};
 
 const BLOCKED: &str = "not attempted: it needs its Namespace, CRD, claims and NetworkPolicies";
@@ -26,35 +27,30 @@ pub async fn execute(api: &mut impl Api, plan: &Plan) -> BTreeSet<String> {
 
     // A Namespace or CRD takes its contents with it. If they were deleted first, they would be lost
     // even if its deletion is refused, and an undo of that deletion would bring it back empty.
-    let is_cascading = deletes_container(plan);
+    let is_cascading = plan.deletes_container();
     let steps = plan.steps.iter().filter(|step| !is_cascading || step.object == plan.target);
 
     let tasks = steps.map(|step| Task::new(plan, step));
     let (deletions, tasks): (Vec<_>, Vec<_>) =
         tasks.partition(|task| task.step.stage == Stage::Deletion);
-    let task_count = tasks.len();
     let done = run_rounds(api, tasks, &mut problems).await;
 
     // Dependents were created first, and their owners exist now.
     let (unlinked, mut done): (Vec<_>, Vec<_>) = done.into_iter().partition(Task::lacks_owners);
     done.extend(run_rounds(api, unlinked, &mut problems).await);
 
+    // A claim may have been adopted since the preview.
+    problems.extend(OwnedClaims::read(api, plan).await.problems);
+
     // An object that was not taken back may still need the newer ones.
-    if done.len() == task_count {
+    if problems.is_empty() {
         run_rounds(api, deletions, &mut problems).await;
     } else {
-        let why = "not deleted, because other steps failed";
-        problems.extend(deletions.iter().map(|task| about(&task.step.object, why)));
+        problems.extend(deletions.iter().map(|task| about(&task.step.object, NOT_PRUNED)));
     }
 
     problems.extend(done.iter().flat_map(Task::losses));
     problems
-}
-
-/// Whether the target is a Namespace or CRD, and is deleted. All other steps are then deletions.
-fn deletes_container(plan: &Plan) -> bool {
-    Stage::of(&plan.target) == Stage::Container
-        && plan.steps.iter().any(|step| step.object == plan.target && step.stage == Stage::Deletion)
 }
 
 /// Waits until a terminating target is gone. Its finalizers would delete what is restored earlier.

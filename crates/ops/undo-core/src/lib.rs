@@ -9,6 +9,7 @@
 //! - Dependents are created before their owners, and linked afterwards. So the garbage collector
 //!   sees no dangling reference, and no controller replaces a Secret or claim with an empty one.
 //! - Nothing is deleted, and no newer object is overwritten, unless the [`Options`] say so.
+//! - No write makes a controller delete an older claim, or the data of a volume.
 #![no_std]
 
 extern crate alloc;
@@ -20,11 +21,13 @@ mod kinds;
 mod marker;
 mod merge;
 mod namespace;
+mod owned_claims;
 mod ownership;
 mod plan;
 mod prepare;
 mod preview;
 mod service;
+mod side_effects;
 mod task;
 mod volume;
 

@@ -20,6 +20,7 @@ use crate::marker::Marker;
 use crate::merge::merge;
 use crate::ownership::{OWNERS, is_managed_by_undo};
 use crate::prepare::UndoError;
+use crate::side_effects;
 use crate::volume::is_deleted_on_release;
 
 /// Bounds the walk along owner references, which may form a cycle.
@@ -28,6 +29,7 @@ const REPLACED: &str = "a newer object has its name; add --overwrite to write ov
 /// Without a revision, the next undo would bring the newer claim back.
 const CLAIM_REPLACED: &str = "a newer claim has its name; stop its Pods and delete it, then undo \
     the earlier deletion with its --revision from `knarr history`";
+pub(crate) const NOT_PRUNED: &str = "not deleted, because other objects were not brought back";
 
 /// The user's consent to changes of newer objects.
 #[derive(Clone, Copy, Debug, Default)]
@@ -183,6 +185,20 @@ impl Plan {
     /// Whether it has no steps.
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
+    }
+
+    /// Whether the target is a Namespace or CRD, and is deleted. All other steps are then deletions.
+    pub(crate) fn deletes_container(&self) -> bool {
+        let is_deleted = |step: &Step| step.object == self.target && step.stage == Stage::Deletion;
+        Stage::of(&self.target) == Stage::Container && self.steps.iter().any(is_deleted)
+    }
+
+    /// Drops the deletions if there are problems: what is not taken back may need newer objects.
+    pub(crate) fn prune_only_if_complete(&mut self) {
+        if !self.problems.is_empty() {
+            let deletions = self.steps.extract_if(.., |step| step.stage == Stage::Deletion);
+            self.problems.extend(deletions.map(|step| about(&step.object, NOT_PRUNED)));
+        }
     }
 
     /// Whether a live object is the one of the past revision, or its recreation.
@@ -359,16 +375,16 @@ impl Planner<'_> {
 }
 
 fn update(versions: &ObjectVersions, to: Value) -> Decision {
-    let ObjectVersions { then, now, .. } = versions;
+    let ObjectVersions { object, then, now, .. } = versions;
     if then["apiVersion"] != now["apiVersion"] {
         return Decision::Fail("it was stored in another API version then; use `kubectl get --at`");
     }
 
-    if is_deleted_on_release(&to) && to["spec"]["claimRef"] != now["spec"]["claimRef"] {
-        return Decision::Fail("that would release the volume, and delete its data");
+    let from = configuration(now);
+    if let Some(why) = side_effects::of_update(object, now, &merge(now, &from, &to)) {
+        return Decision::Fail(why);
     }
 
-    let from = configuration(now);
     // An interrupted update may only lack its field managers.
     if from == to && !is_managed_by_undo(now) {
         return Decision::Actions(Vec::new());

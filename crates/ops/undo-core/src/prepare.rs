@@ -12,6 +12,7 @@ use knarr_pod_api_core::kept_volumes::VolumeData;
 
 use crate::api::{Api, call};
 use crate::marker::Marker;
+use crate::owned_claims::OwnedClaims;
 use crate::ownership::is_managed_by_undo;
 use crate::plan::{Mode, Options, Plan, about};
 use crate::{earlier_deletions, volume};
@@ -100,6 +101,13 @@ pub async fn prepare(
         };
         lines.insert(about(&step.object, &line));
     }
+
+    let owned_claims = OwnedClaims::read(api, &plan).await;
+    plan.problems.extend(owned_claims.problems);
+    if plan.problems.is_empty() {
+        plan.notes.extend(owned_claims.notes);
+    }
+    plan.prune_only_if_complete();
     Ok(plan)
 }
 

@@ -15,7 +15,7 @@ use crate::merge::{assign, merge, unset};
 use crate::ownership::{MANAGER, OWNERS, Owners, is_managed_by_undo, restore_managers};
 use crate::plan::{Action, Plan, Step, about};
 use crate::service::{self, REQUESTED_ADDRESS};
-use crate::{namespace, volume};
+use crate::{namespace, side_effects, volume};
 
 pub(crate) const TERMINATING: &str =
     "it is still terminating, and can only be recreated afterwards; `knarr why` shows the cause";
@@ -163,6 +163,7 @@ impl<'a> Task<'a> {
                 .check_overwrite(object, then, &live)
                 .map_err(|why| StepError::Permanent(why.into()))?;
             desired = merge(&live, &configuration(&live), &kinds::for_update(object, then, &live));
+            side_effects::check_update(api, object, &live, &desired).await?;
             self.plan.marker.set(&mut desired);
         }
         owners.link(&mut desired, then);
@@ -208,6 +209,7 @@ impl<'a> Task<'a> {
                 self.missing_owners = owners.missing;
             }
 
+            side_effects::check_update(api, &self.step.object, &live, &desired).await?;
             let written = self.replace(api, &desired).await?;
             if desired != live && configuration(&written) == configuration(&live) {
                 return Err(StepError::Permanent(IGNORED.into()));

@@ -18,6 +18,7 @@ use crate::kinds::CLAIMS;
 use crate::merge::unset;
 use crate::plan::{Action, Step};
 
+pub(crate) const CLAIM_RESOURCE: Resource = Resource::new("v1", CLAIMS);
 const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
 
 /// Whether a step recreates a claim that had a volume.

@@ -7,3 +7,4 @@ mod cluster;
 mod deletions;
 mod edits;
 mod server;
+mod side_effects;

@@ -1,0 +1,239 @@
+//! Undos that would make a controller delete data.
+
+use knarr_history_core::uid;
+use knarr_json_core::{Value, json};
+use knarr_pod_api_core::kept_volumes::{FINALIZER, KEPT_UNTIL};
+use knarr_pod_api_core::storage::{LOCAL_PATH_PROVISIONER, PROVISIONED_BY};
+use knarr_undo_core::{Options, Point};
+
+use crate::server::{PRUNE, SHOP, Server, WEB, assert_has, secret, workload};
+
+const CLAIM: &str = "/api/v1/namespaces/shop/persistentvolumeclaims/data";
+const VOLUME_PATH: &str = "/api/v1/persistentvolumes/disk";
+const SET_PATH: &str = "/apis/apps/v1/namespaces/shop/statefulsets/db";
+const VOLUME: &str = "persistentvolumes//disk";
+const SET: &str = "statefulsets.apps/shop/db";
+const NAMESPACE: &str = "namespaces//shop";
+const ALL_OPTIONS: Options = Options { prune: true, overwrite: true };
+
+fn claim() -> Value {
+    json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}})
+}
+
+fn policy(name: &str) -> Value {
+    json!({"spec": {"persistentVolumeReclaimPolicy": name}})
+}
+
+fn with_bound_volume(reclaim_policy: &str) -> Server {
+    let server = Server::new();
+    let claim = server.apply(CLAIM, claim());
+    let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume",
+        "metadata": {"annotations": {PROVISIONED_BY: LOCAL_PATH_PROVISIONER}},
+        "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"],
+            "hostPath": {"path": "/tmp/disk"}, "persistentVolumeReclaimPolicy": reclaim_policy,
+            "claimRef": {"namespace": "shop", "name": "data", "uid": uid(&claim)}}});
+    server.apply(VOLUME_PATH, volume);
+    set_phase(&server, "Bound");
+    server
+}
+
+fn set_phase(server: &Server, phase: &str) {
+    server.patch(&format!("{VOLUME_PATH}/status"), json!({"status": {"phase": phase}}));
+}
+
+fn policy_of(server: &Server) -> Value {
+    server.get(VOLUME_PATH)["spec"]["persistentVolumeReclaimPolicy"].clone()
+}
+
+#[test]
+fn released_volume_does_not_get_a_policy_that_deletes_its_data() {
+    for (former_policy, phase) in [("Delete", "Released"), ("Recycle", "Failed")] {
+        let server = with_bound_volume(former_policy);
+        let before = server.moment();
+        server.patch(VOLUME_PATH, policy("Retain"));
+        server.remove(&[CLAIM]);
+        set_phase(&server, phase);
+
+        for point in [Point::LastEdit, before] {
+            let refusal = server.plan(VOLUME, &point, ALL_OPTIONS).unwrap_err();
+            assert_has(refusal, "would delete its data");
+        }
+    }
+}
+
+#[test]
+fn policy_is_not_written_if_the_claim_was_deleted_after_the_preview() {
+    let deletions: [fn(&Server); 3] = [
+        |server| server.delete(CLAIM),
+        |server| server.remove(&[CLAIM]),
+        |server| {
+            server.remove(&[CLAIM]);
+            server.apply(CLAIM, claim());
+        },
+    ];
+
+    for delete_claim in deletions {
+        let server = with_bound_volume("Delete");
+        server.patch(VOLUME_PATH, policy("Retain"));
+        let plan = server.plan_last(VOLUME);
+
+        // The volume's phase is still Bound.
+        delete_claim(&server);
+        assert_has(server.run(&plan), "would delete its data");
+        assert_eq!(policy_of(&server), "Retain");
+    }
+}
+
+#[test]
+fn policy_is_reverted_if_that_deletes_nothing() {
+    let server = with_bound_volume("Delete");
+    server.patch(VOLUME_PATH, policy("Retain"));
+    assert_eq!(server.undo(VOLUME), "");
+    assert_eq!(policy_of(&server), "Delete");
+
+    server.remove(&[CLAIM]);
+    set_phase(&server, "Released");
+    assert_eq!(server.undo(VOLUME), "");
+    assert_eq!(policy_of(&server), "Retain");
+}
+
+#[test]
+fn bound_volume_does_not_get_an_earlier_claim() {
+    let server = with_bound_volume("Delete");
+    server.patch(VOLUME_PATH, json!({"spec": {"claimRef": {"uid": "other"}}}));
+    let refusal = server.plan(VOLUME, &Point::LastEdit, ALL_OPTIONS).unwrap_err();
+    assert_has(refusal, "would release the volume");
+}
+
+#[test]
+fn kept_volume_is_not_purged_sooner() {
+    let server = with_bound_volume("Delete");
+    server.remove(&[CLAIM]);
+    set_phase(&server, "Released");
+    let keep_until = |time: &str| json!({"metadata": {"annotations": {KEPT_UNTIL: time}}});
+
+    for edit in [
+        json!({"metadata": {"finalizers": [FINALIZER],
+            "annotations": {KEPT_UNTIL: "2030-01-02T00:00:00Z"}}}),
+        keep_until("2031-01-01T00:00:00Z"),
+        keep_until("never"),
+    ] {
+        server.patch(VOLUME_PATH, edit);
+        let refusal = server.plan(VOLUME, &Point::LastEdit, ALL_OPTIONS).unwrap_err();
+        assert_has(refusal, "would delete its data");
+    }
+
+    for edit in [keep_until("2030-01-01T00:00:00Z"), json!({"metadata": {"labels": {"a": "b"}}})] {
+        server.patch(VOLUME_PATH, edit);
+        assert_eq!(server.undo(VOLUME), "");
+    }
+}
+
+fn stateful_set(when_scaled: &str) -> Value {
+    let mut set = workload("StatefulSet", "db:1");
+    set["spec"]["replicas"] = 2.into();
+    set["spec"]["volumeClaimTemplates"] = json!([claim()]);
+    set["spec"]["persistentVolumeClaimRetentionPolicy"] = json!({"whenScaled": when_scaled});
+    set
+}
+
+#[test]
+fn stateful_set_is_not_scaled_down_if_that_deletes_claims() {
+    let retain = json!({"whenScaled": "Retain"});
+    for (when_scaled, edit, is_refused) in [
+        ("Delete", json!({"replicas": 3}), true),
+        ("Delete", json!({"ordinals": {"start": 1}}), true),
+        ("Delete", json!({"replicas": 3, "persistentVolumeClaimRetentionPolicy": retain}), true),
+        ("Delete", json!({"replicas": 1}), false),
+        ("Delete", json!({"replicas": 0, "ordinals": {"start": 5}}), false),
+        ("Delete", json!({"persistentVolumeClaimRetentionPolicy": retain}), false),
+        ("Retain", json!({"replicas": 3}), false),
+    ] {
+        let server = Server::new();
+        server.apply(SET_PATH, stateful_set(when_scaled));
+        server.patch(SET_PATH, json!({"spec": edit}));
+
+        match server.plan(SET, &Point::LastEdit, ALL_OPTIONS) {
+            Ok(plan) => assert!(!is_refused && server.run(&plan).is_empty(), "{edit}"),
+            Err(why) => assert!(is_refused && why.to_string().contains("delete claims"), "{edit}"),
+        }
+    }
+}
+
+#[test]
+fn stateful_set_that_is_still_scaling_down_keeps_its_retention_policy() {
+    let server = Server::new();
+    server.apply(SET_PATH, stateful_set("Delete"));
+    server.apply(SET_PATH, stateful_set("Retain"));
+    let plan = server.plan_last(SET);
+
+    server.patch(&format!("{SET_PATH}/status"), json!({"status": {"replicas": 3}}));
+    assert_has(server.run(&plan), "delete claims");
+}
+
+#[test]
+fn nothing_is_pruned_if_an_object_cannot_be_brought_back() {
+    let server = Server::new();
+    let before = server.moment();
+    server.remove(&[WEB]);
+    server.apply(WEB, workload("Deployment", "web:2"));
+    server.apply(CLAIM, claim());
+
+    let plan = server.plan(NAMESPACE, &before, PRUNE).unwrap();
+    assert!(!plan.to_string().contains("DELETE"), "{plan}");
+    let problems = server.run(&plan);
+    assert_has(&problems, "a newer object has its name");
+    assert_has(&problems, "persistentvolumeclaim/data -n shop: not deleted");
+    assert!(server.get(CLAIM)["metadata"]["deletionTimestamp"].is_null());
+}
+
+fn set_owners(server: &Server, path: &str, owners: &[&str]) {
+    let reference = |path: &&str| {
+        let owner = server.get(path);
+        json!({"apiVersion": owner["apiVersion"], "kind": owner["kind"],
+            "name": owner["metadata"]["name"], "uid": uid(&owner)})
+    };
+    let references: Value = owners.iter().map(reference).collect();
+    server.patch(path, json!({"metadata": {"ownerReferences": references}}));
+}
+
+#[test]
+fn owner_of_an_older_claim_is_not_pruned() {
+    let server = Server::new();
+    server.apply(CLAIM, claim());
+    let before = server.moment();
+    let parent = format!("{SHOP}/secrets/parent");
+    server.apply(&parent, secret("bmV3"));
+    server.apply(SET_PATH, stateful_set("Retain"));
+    let before_adoption = server.plan(SET, &Point::LastEdit, PRUNE).unwrap();
+
+    set_owners(&server, SET_PATH, &[&parent]);
+    set_owners(&server, CLAIM, &[SET_PATH]);
+    let plans = [NAMESPACE, SET, "secrets/shop/parent"]
+        .map(|object| server.plan(object, &before, PRUNE).unwrap());
+
+    for plan in plans.iter().chain([&before_adoption]) {
+        assert_has(server.run(plan), "persistentvolumeclaim/data -n shop: --prune would delete");
+        assert!(!server.get(SET_PATH).is_null() && !server.get(&parent).is_null());
+    }
+    assert!(plans.iter().all(|plan| !plan.to_string().contains("DELETE")));
+
+    // With another owner, the claim stays.
+    set_owners(&server, CLAIM, &[SET_PATH, WEB]);
+    assert_eq!(server.run(&server.plan(SET, &before, PRUNE).unwrap()), "");
+    assert!(server.get(SET_PATH).is_null());
+}
+
+#[test]
+fn newer_claim_that_goes_with_its_pruned_owner_is_named() {
+    let server = Server::new();
+    server.apply(SET_PATH, stateful_set("Retain"));
+    server.apply(CLAIM, claim());
+    set_owners(&server, CLAIM, &[SET_PATH]);
+
+    let plan = server.plan(SET, &Point::LastEdit, PRUNE).unwrap();
+    assert_has(&plan, "persistentvolumeclaim/data -n shop: it was created since, and is deleted");
+    assert_eq!(server.run(&plan), "");
+    assert!(server.get(SET_PATH).is_null());
+}
