@@ -34,8 +34,8 @@ pub use resource_managers::{
     cpu_manager, devices, memory_manager, node_resources, nvidia, topology_manager,
 };
 pub use storage::{
-    env, env_file, ephemeral_storage, fstab, kept_volumes, node_mounts, pod_certificates, services,
-    tokens, trust_bundles, volume_plugins, volumes,
+    env, env_file, ephemeral_storage, fstab, kept_volumes, mount_checks, node_mounts,
+    pod_certificates, services, tokens, trust_bundles, volume_plugins, volumes,
 };
 pub use sync::{
     Action, Decision, DriverMounts, EndpointState, Failure, FailureReason, ImageState,

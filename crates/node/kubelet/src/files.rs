@@ -271,9 +271,10 @@ fn write_files(
 
 /// Applies the Pod's `fsGroup` to a persistent volume.
 pub(crate) fn apply_fs_group(path: &Path, group: u32, change: GroupChange) -> io::Result<()> {
-    match change == GroupChange::OnRootMismatch && has_fs_group(path, group)? {
-        true => Ok(()),
-        false => give_all(path, group, 0o660),
+    match change {
+        GroupChange::Never => Ok(()),
+        GroupChange::OnRootMismatch if has_fs_group(path, group)? => Ok(()),
+        GroupChange::OnRootMismatch | GroupChange::Always => give_all(path, group, 0o660),
     }
 }
 

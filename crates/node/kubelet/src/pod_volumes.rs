@@ -14,14 +14,15 @@ use knarr_csi_core::pod_volumes_dir;
 use knarr_json_core::Value;
 use knarr_kubelet_core::config::Paths;
 use knarr_kubelet_core::env::{DownwardContext, Sources};
+use knarr_kubelet_core::mount_checks::NewVolumes;
 use knarr_kubelet_core::pod_certificates;
 use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::volume_plugins::{
     LOCAL_DEVICES, LOCAL_VOLUMES, directories, local_devices,
 };
 use knarr_kubelet_core::volumes::{
-    Content, Need, check_modes, csi_volumes, each_content, ephemeral_claims, fs_group, needs,
-    shown, single_pod_volumes,
+    Content, GroupChange, Need, check_modes, csi_volumes, each_content, ephemeral_claims, fs_group,
+    needs, shown, single_pod_volumes,
 };
 use knarr_kubelet_core::{
     DriverMounts, FailureReason, OrFail, Rejection, StepError, node_mounts, used_volumes,
@@ -35,10 +36,11 @@ use crate::csi::{self, PodMounts};
 use crate::dra::PodClaims;
 use crate::log_tails::LogTails;
 use crate::secret_configmap_manager::{CachedObject, request_token, seed};
-use crate::{files, node_status, now, single_pod_volumes as single_pod, volume_dirs};
+use crate::{NODES, files, node_status, now, single_pod_volumes as single_pod, volume_dirs};
 
 const CLAIMS: Resource = Resource::new("v1", "persistentvolumeclaims");
 const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
+const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 /// How long a Pod waits for a referenced object. A timeout is reported differently from NotFound.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// The retry delay of a refused token request.
@@ -47,7 +49,7 @@ const TOKEN_RETRY: SignedDuration = SignedDuration::from_secs(10);
 /// A Pod's volumes, and the objects that they and its environment variables reference.
 #[derive(Default)]
 pub(crate) struct PodVolumes {
-    /// The volumes below a read-only `--mount`.
+    /// The volumes below a read-only `--mount`, and read-only `local` volumes.
     read_only: Vec<String>,
     followed: BTreeMap<Need, watch::Receiver<CachedObject>>,
     has_changes: bool,
@@ -216,9 +218,15 @@ impl PodVolumes {
         self.prepared.is_some()
     }
 
-    /// Sets up the volumes. Drivers may still be mounting some afterwards.
-    pub(crate) async fn prepare(&mut self, node: &Arc<Node>, pod: &Pod) -> Result<(), StepError> {
-        let is_ready = self.set_up(node, pod).await.map_err(|mut errors| {
+    /// Sets up the volumes, of which the Pod had those in `mounted` before. Drivers may still be
+    /// mounting some afterwards.
+    pub(crate) async fn prepare(
+        &mut self,
+        node: &Arc<Node>,
+        pod: &Pod,
+        mounted: &BTreeSet<String>,
+    ) -> Result<(), StepError> {
+        let is_ready = self.set_up(node, pod, mounted).await.map_err(|mut errors| {
             // The last error is recorded as the step's failure.
             let last = errors.pop().unwrap_or_default();
             errors.iter().for_each(|why| node_status::event(node, pod, true, "FailedMount", why));
@@ -236,9 +244,16 @@ impl PodVolumes {
     ///
     /// # Errors
     /// The message of a FailedMount Event for each volume that failed.
-    async fn set_up(&mut self, node: &Arc<Node>, pod: &Pod) -> Result<bool, Vec<String>> {
+    async fn set_up(
+        &mut self,
+        node: &Arc<Node>,
+        pod: &Pod,
+        mounted: &BTreeSet<String>,
+    ) -> Result<bool, Vec<String>> {
         self.gather(node, pod).await;
         check_modes(pod, &self.sources).map_err(|error| vec![error.message])?;
+        let new_volumes = NewVolumes::new(pod, &self.sources, mounted);
+        check_new_volumes(node, pod, &new_volumes).await.map_err(|error| vec![error])?;
 
         let mut errors = Vec::new();
         let downward = downward_context(node, Vec::new());
@@ -259,8 +274,12 @@ impl PodVolumes {
                     node_status::event(node, pod, true, "NodeMountHidden", &warning);
                 }
             }
-            if node_mounts::translate(content, &node.config.mounts) {
+            let is_read_only = matches!(content, Content::Local { change: GroupChange::Never, .. });
+            if node_mounts::translate(content, &node.config.mounts) || is_read_only {
                 self.read_only.push(name.clone());
+            }
+            if new_volumes.contains(name) {
+                errors.extend(check_local_path(name, content).await.err());
             }
         }
 
@@ -445,7 +464,10 @@ impl PodVolumes {
 
         let failed = |error: ClientError| format!("failed to fetch PVC from API server: {error}");
         let pvc = node.client.get(CLAIMS, &claim).await.map_err(failed)?;
-        if pvc["metadata"]["deletionTimestamp"].is_string() {
+        // The finalizer holds a terminating claim for as long as a Pod on a node uses it.
+        let mut finalizers = pvc["metadata"]["finalizers"].as_array().into_iter().flatten();
+        let is_protected = finalizers.any(|name| *name == CLAIM_PROTECTION);
+        if pvc["metadata"]["deletionTimestamp"].is_string() && !is_protected {
             return Err("can't start pod because PVC is being deleted".to_owned());
         }
         if ephemeral_claims(pod).contains(&claim.name) && !is_controlled_by(&pvc, pod) {
@@ -493,6 +515,34 @@ impl PodVolumes {
             }
         }
     }
+}
+
+async fn check_new_volumes(node: &Node, pod: &Pod, volumes: &NewVolumes<'_>) -> Result<(), String> {
+    let mut own_node = Value::Null;
+    if volumes.needs_node() {
+        own_node = node.client.get(NODES, &node_status::own_key(node)).await.map_err(|error| {
+            format!("MountVolume.NodeAffinity check failed: failed to get the Node: {error}")
+        })?;
+    }
+    volumes.check(&own_node).map_err(|error| error.message)?;
+
+    for warning in volumes.warnings() {
+        node_status::event(node, pod, true, "MountOptionsIgnored", &warning);
+    }
+    Ok(())
+}
+
+/// Refuses a `local` file system volume whose path is a file or a device. Its setup reports a path
+/// that is missing or cannot be read.
+async fn check_local_path(name: &str, content: &Content) -> Result<(), String> {
+    let Content::Local { path, .. } = content else { return Ok(()) };
+    if tokio::fs::metadata(path).await.is_ok_and(|found| !found.is_dir()) {
+        return Err(format!(
+            "MountVolume.SetUp failed for volume {name:?} : path {path:?} is not a directory; \
+             mount a device on the node and give its mount point, or use volumeMode: Block"
+        ));
+    }
+    Ok(())
 }
 
 /// Unmounts a Pod's CSI volumes, unprepares its devices and releases its ReadWriteOncePod volumes,

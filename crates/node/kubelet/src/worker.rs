@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use knarr_cri::CriError;
 use knarr_kubelet_core::FailureReason::FailedKillPod;
+use knarr_kubelet_core::mount_checks::mounted_before;
 use knarr_kubelet_core::pulls::PullOutcome;
 use knarr_kubelet_core::{
     Action, Decision, FailureReason, Observed, OrFail, PodSyncState, StepError, apparmor,
@@ -305,7 +306,10 @@ impl Worker {
         }
 
         match action {
-            Action::Prepare => Some(self.volumes.prepare(node, pod).await),
+            Action::Prepare => {
+                let mounted = mounted_before(pod, &observed.sandboxes, &observed.containers);
+                Some(self.volumes.prepare(node, pod, &mounted).await)
+            }
             Action::RunSandbox { attempt } => {
                 let created = sandbox::run_sandbox(node, pod, *attempt).await;
                 Some(created.map(|id| self.protected_sandbox = Some(id)))

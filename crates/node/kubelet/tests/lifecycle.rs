@@ -2,6 +2,7 @@
 //! kubelet's CRI calls and the status that it reports.
 
 mod failing_reads;
+mod mount_checks;
 mod node_interface;
 mod removal;
 mod status_updates;

@@ -238,6 +238,8 @@ pub struct RunContainerOptions {
     pub volumes: BTreeMap<String, String>,
     /// The volumes to relabel with the Pod's SELinux context.
     pub relabelled: BTreeSet<String>,
+    /// The supplemental groups that the Pod's PersistentVolumes add.
+    pub volume_groups: BTreeSet<i64>,
     /// Files that every container sees: (container path, host path).
     pub files: Vec<(String, String)>,
     /// The node's memory in bytes, for the out-of-memory score.
@@ -482,6 +484,7 @@ fn security(
 
     let mut groups = pod.and_then(|pod| pod.supplemental_groups.clone()).unwrap_or_default();
     groups.extend(pod.and_then(|pod| pod.fs_group));
+    groups.extend(&options.volume_groups - &groups.iter().copied().collect());
     let run_as_group = context.run_as_group.or(pod.and_then(|pod| pod.run_as_group));
     // CRI requires a user whenever a group is set.
     let (run_as_user, run_as_username) =

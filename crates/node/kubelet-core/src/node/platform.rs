@@ -29,6 +29,12 @@ pub fn reject(pod: &Pod, runtime: &RuntimeFeatures) -> Option<Rejection> {
             "SupplementalGroupsPolicyNotSupported",
             "SupplementalGroupsPolicy=Strict is not supported in this node",
         )
+    } else if spec.host_network == Some(true) && spec.host_users == Some(false) {
+        // Only upstream's API server accepts this, with an alpha feature gate.
+        (
+            "PodFeatureUnsupported",
+            "Pod requires node features that are not available: UserNamespacesHostNetworkSupport",
+        )
     } else {
         return None;
     };
@@ -58,6 +64,15 @@ mod tests {
         assert_eq!(of("linux", "linux"), None);
         assert_eq!(of("linux", "windows"), Some(json!("PodOSNotSupported")));
         assert_eq!(of("windows", "windows"), Some(json!("PodOSSelectorNodeLabelDoesNotMatch")));
+    }
+
+    #[test]
+    fn user_namespace_on_the_host_network_is_rejected() {
+        let of = |has_host_network: bool| {
+            reason(json!({}), json!({"hostUsers": false, "hostNetwork": has_host_network}), true)
+        };
+        assert_eq!(of(false), None);
+        assert_eq!(of(true), Some(json!("PodFeatureUnsupported")));
     }
 
     #[test]

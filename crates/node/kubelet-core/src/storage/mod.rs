@@ -5,6 +5,7 @@ pub mod env_file;
 pub mod ephemeral_storage;
 pub mod fstab;
 pub mod kept_volumes;
+pub mod mount_checks;
 pub mod node_mounts;
 pub mod pod_certificates;
 pub mod services;

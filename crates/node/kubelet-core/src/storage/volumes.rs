@@ -32,6 +32,10 @@ const MAX_FILE_BYTES: usize = 64 << 20;
 /// The minimum size charged for a file or mount point: a tmpfs page or a disk block.
 const MIN_FILE_BYTES: usize = 4 << 10;
 const DEFAULT_TOKEN_SECONDS: i64 = 3600;
+/// A PersistentVolume's annotation: a supplemental group for the Pods that use it.
+const VOLUME_GROUP: &str = "pv.beta.kubernetes.io/gid";
+/// The deprecated form of a PersistentVolume's `mountOptions`, which it overrides.
+const MOUNT_OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
 
 /// When a volume's ownership is changed to the Pod's group (`fsGroupChangePolicy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +44,8 @@ pub enum GroupChange {
     Always,
     /// Only if its root directory does not already match.
     OnRootMismatch,
+    /// The volume is read-only.
+    Never,
 }
 
 /// The source or content of a volume.
@@ -180,6 +186,23 @@ pub fn group_change(pod: &Pod) -> GroupChange {
         Some("OnRootMismatch") => GroupChange::OnRootMismatch,
         _ => GroupChange::Always,
     }
+}
+
+/// The supplemental groups that a Pod's PersistentVolumes add to its own.
+pub fn volume_groups(pod: &Pod, sources: &Sources) -> BTreeSet<i64> {
+    let claimed =
+        used_volumes(pod).filter_map(|volume| sources.volumes.get(&claim_name(pod, volume)?));
+    let group =
+        |volume: &Value| volume["metadata"]["annotations"][VOLUME_GROUP].as_str()?.parse().ok();
+    claimed.filter_map(group).collect()
+}
+
+/// The mount options of a PersistentVolume.
+pub(crate) fn mount_options(volume: &Value) -> impl Iterator<Item = &str> {
+    let annotation = volume["metadata"]["annotations"][MOUNT_OPTIONS].as_str();
+    let listed = volume["spec"]["mountOptions"].as_array().filter(|_| annotation.is_none());
+    let texts = listed.into_iter().flatten().filter_map(Value::as_str).chain(annotation);
+    texts.flat_map(|text| text.split(',')).filter(|option| !option.is_empty())
 }
 
 /// The `runAsUser` of all containers, if it is set and the same.
@@ -463,8 +486,7 @@ impl VolumeContext<'_> {
 
         if spec["nfs"].is_object() {
             let nfs = &spec["nfs"];
-            let options = spec["mountOptions"].as_array().into_iter().flatten().map(text);
-            let options: Vec<String> = options.collect();
+            let options: Vec<String> = mount_options(volume).map(str::to_owned).collect();
             let read_only = read_only || nfs["readOnly"] == true;
             return Ok(nfs_folder(&text(&nfs["server"]), &text(&nfs["path"]), read_only, &options));
         }
@@ -479,11 +501,12 @@ impl VolumeContext<'_> {
         if spec["local"].is_object() {
             let annotations = &volume["metadata"]["annotations"];
             let is_provisioned = annotations[PROVISIONED_BY] == LOCAL_PATH_PROVISIONER;
+            let is_read_only = read_only || mount_options(volume).any(|option| option == "ro");
             return Ok(Content::Local {
                 path: text(&spec["local"]["path"]),
                 limit: is_provisioned.then(|| csi::volume_size(volume).unsigned_abs()),
                 is_unused: is_provisioned && annotations[LOCAL_VOLUME_UNUSED] == "true",
-                change: group_change(self.pod),
+                change: if is_read_only { GroupChange::Never } else { group_change(self.pod) },
             });
         }
 

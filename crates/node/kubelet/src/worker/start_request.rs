@@ -8,7 +8,7 @@ use knarr_kubelet_core::devices::DeviceOptions;
 use knarr_kubelet_core::env::{self, DownwardContext};
 use knarr_kubelet_core::env_file::{self, EnvFiles};
 use knarr_kubelet_core::nvidia::GpuRequest;
-use knarr_kubelet_core::volumes::relabelled;
+use knarr_kubelet_core::volumes::{relabelled, volume_groups};
 use knarr_kubelet_core::{
     Observed, OrFail, StepError, huge_pages, node_mounts, target_id, termination,
 };
@@ -166,6 +166,7 @@ impl StartContext<'_> {
             envs: envs.or_fail(CreateContainerConfigError)?,
             volumes: volumes.paths(),
             relabelled: relabelled(pod, volumes.sources()),
+            volume_groups: volume_groups(pod, volumes.sources()),
             files: shared,
             node_memory: node.capacity["memory"].value(),
             huge_pages: huge_pages::resources(node.capacity.keys()),

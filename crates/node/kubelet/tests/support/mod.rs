@@ -43,6 +43,8 @@ pub(crate) struct State {
     pub(crate) last_resources: LinuxContainerResources,
     /// The mounts of the container that was created last.
     pub(crate) last_mounts: Vec<Mount>,
+    /// The supplemental groups of the container that was created last.
+    pub(crate) last_groups: Vec<i64>,
     /// The configuration of the sandbox that was run last.
     pub(crate) last_sandbox: PodSandboxConfig,
     /// The name of a container whose command does not exist.
@@ -268,6 +270,7 @@ impl RuntimeService for FakeRuntime {
         self.begin(format!("create {id} of {}", config.image.image)).await;
         self.state().last_resources = config.linux.resources.clone();
         self.state().last_mounts.clone_from(&config.mounts);
+        self.state().last_groups.clone_from(&config.linux.security_context.supplemental_groups);
 
         let log = std::path::Path::new(&sandbox_config.log_directory).join(&config.log_path);
         std::fs::create_dir_all(log.parent().unwrap()).unwrap();
