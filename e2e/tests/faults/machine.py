@@ -27,6 +27,10 @@ RESTART_DELAY = 2
 WATCHDOG = 60 * PATIENCE
 # By default, a node takes no Pods for five minutes after its disk was full.
 NODE_FLAGS = "--eviction-pressure-transition-period 10s"
+CGROUP_ROOT = Path("/sys/fs/cgroup")
+IS_CGROUP_V2 = (CGROUP_ROOT / "cgroup.controllers").exists()
+# On cgroup v2 it has a machine's processes, so that the machine's root can pass on controllers.
+INIT_CGROUP = "init.scope"
 
 BOOT = """
     hostname {name}
@@ -55,14 +59,17 @@ BOOT = """
 
 
 def hierarchies() -> Iterator[tuple[str, str, str]]:
-    """The directory name, mount options and this process's path of each cgroup hierarchy."""
+    """The directory name and mount options of each cgroup hierarchy, and the machines' parent."""
     lines = Path("/proc/self/cgroup").read_text().splitlines()
     for _, controllers, path in (line.split(":", 2) for line in lines):
         if controllers:
             options = controllers.replace("name=", "none,name=")
             yield controllers.removeprefix("name="), f"-t cgroup -o {options}", path
+        elif IS_CGROUP_V2:
+            # A cgroup that has processes, as this one's does, cannot pass on its controllers.
+            yield "", "-t cgroup2", "/"
         else:
-            yield "unified" if len(lines) > 1 else "", "-t cgroup2", path
+            yield "unified", "-t cgroup2", path
 
 
 class Machine:
@@ -90,12 +97,13 @@ class Machine:
         shell(f"cd {self.directory}; truncate -s 600M image; mkfs.ext4 -q -m 0 image")
         threading.Thread(target=self.supervise, daemon=True).start()
 
-    def in_cgroups(self) -> list[str]:
-        joins = "".join(f"echo $$ >{cgroup}/cgroup.procs; " for cgroup in self.cgroups)
+    def in_cgroups(self, child: str = ".") -> list[str]:
+        joins = "".join(f"echo $$ >{cgroup}/{child}/cgroup.procs; " for cgroup in self.cgroups)
         return ["sh", "-ec", joins + 'exec "$@"', "-"]
 
     def inside(self) -> list[str]:
-        return [*self.in_cgroups(), "nsenter", "-t", str(self.init), "-n", "-m", "-p", "-u", "-C"]
+        in_cgroups = self.in_cgroups(INIT_CGROUP if IS_CGROUP_V2 else ".")
+        return [*in_cgroups, "nsenter", "-t", str(self.init), "-n", "-m", "-p", "-u", "-C"]
 
     def run(self, script: str, stdin: str = "", timeout: float = 90) -> str:
         return shell(script, stdin, self.inside(), timeout)
@@ -105,6 +113,8 @@ class Machine:
         return Path(f"/proc/{self.init}/root{path}")
 
     def power_on(self) -> None:
+        if IS_CGROUP_V2:
+            (CGROUP_ROOT / "cgroup.subtree_control").write_text("+cpu +memory +pids")
         for cgroup in self.cgroups:
             cgroup.mkdir(exist_ok=True)
             if "/cpuset/" in str(cgroup):
@@ -125,6 +135,8 @@ class Machine:
             self.holder = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors)
         assert self.holder.stdout and self.holder.stdout.readline(), f"{self.name} did not boot"
         self.init = first_child(self.holder.pid)
+        if IS_CGROUP_V2:
+            self.empty_root_cgroup()
 
         peer = f"name eth0 address 02:00:00:00:00:{self.number} netns {self.init}"
         shell(f"""
@@ -137,6 +149,13 @@ class Machine:
             ip link set eth0 up
             ip route add default via {router}
         """)
+
+    def empty_root_cgroup(self) -> None:
+        [root] = self.cgroups
+        (root / INIT_CGROUP).mkdir(exist_ok=True)
+        # The first process may fork while it is moved.
+        while processes := (root / "cgroup.procs").read_text().split():
+            (root / INIT_CGROUP / "cgroup.procs").write_text(processes[0])
 
     def power_off(self) -> None:
         """Cuts the power: no packet and no unflushed write gets out any more."""
