@@ -7,6 +7,7 @@ mod node_interface;
 mod removal;
 mod status_updates;
 mod volume_layout;
+mod volume_removal;
 
 use std::sync::Arc;
 use std::time::Duration;
