@@ -153,6 +153,8 @@ async fn serve_tls_connection(
     mut drain: watch::Receiver<bool>,
 ) {
     stream.set_nodelay(true).ok();
+    // Nothing else ends an idle exec session whose client has lost its network.
+    knarr_http_client::enable_keepalive(&stream).ok();
     let stream = match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return debug!(%address, %error, "TLS handshake failed"),

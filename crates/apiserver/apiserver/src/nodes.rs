@@ -37,8 +37,6 @@ use crate::http::{IMPERSONATE, OutBody, whole};
 use crate::proxy_rewrite::Links;
 use crate::server::{Server, now};
 
-/// The buffer size per direction of an upgraded connection.
-const BUFFER: usize = 64 << 10;
 /// The most bytes read of an error response.
 const MAX_REFUSAL: usize = 64 << 10;
 /// The largest HTML page that a proxy passes on. It is buffered to rewrite its links.
@@ -424,12 +422,8 @@ fn splice_upgraded(
             Err(error) => return debug!(%error, "failed to upgrade a connection"),
         };
 
-        let mut client = TokioIo::new(client);
-        let mut backend = TokioIo::new(backend);
-        // Either side may disconnect at any time; the other then sees EOF.
-        let copy =
-            tokio::io::copy_bidirectional_with_sizes(&mut client, &mut backend, BUFFER, BUFFER);
-        if let Err(error) = copy.await {
+        let splice = knarr_wsstream::splice(TokioIo::new(client), TokioIo::new(backend));
+        if let Err(error) = splice.await {
             debug!(%error, "streaming session was interrupted");
         }
     });
@@ -472,7 +466,7 @@ mod tests {
         let acceptor = TlsAcceptor::from(server_config(&signed, Clients::Anyone).expect("TLS"));
         let trusting = client_config(Trust::Authority(authority.certificate()), None).expect("TLS");
 
-        let (near, far) = tokio::io::duplex(BUFFER);
+        let (near, far) = tokio::io::duplex(64 << 10);
         let connecting =
             TlsConnector::from(trusting).connect(ServerName::try_from(name).expect(node), near);
         let (near, far) = tokio::join!(connecting, acceptor.accept(far));

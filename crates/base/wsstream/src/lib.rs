@@ -1,5 +1,6 @@
 //! WebSockets (RFC 6455) for streaming endpoints: subprotocol negotiation and frame forwarding.
 
+mod peer;
 pub mod relay;
 pub mod spdy;
 
@@ -13,7 +14,7 @@ use http::header::{
 use http::{HeaderValue, StatusCode};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio_tungstenite::WebSocketStream;
 pub use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -21,7 +22,14 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tracing::debug;
 
-/// How long a client may take to close a finished session.
+pub use peer::splice;
+
+/// How long data waits for its receiver after its sender has left.
+pub const STALL_LIMIT: Duration = Duration::from_secs(300);
+/// [`discard`] reads this much, and then pauses: at most 6.4 MB per second.
+const DISCARD_CHUNK: usize = 64 << 10;
+const DISCARD_PAUSE: Duration = Duration::from_millis(10);
+/// How long a client may take to close a finished watch.
 const CLOSING: Duration = Duration::from_secs(10);
 /// The buffer size of an in-process connection.
 const PAIR_BUFFER: usize = 64 << 10;
@@ -168,11 +176,38 @@ fn refusal(headers: &http::HeaderMap, known: &[&str]) -> String {
 /// Closes a WebSocket and waits for the client's close, because closing the connection earlier
 /// would lose data in flight. A client that checks its connection only when data arrives is woken
 /// by the half-close.
-pub async fn close(mut socket: Socket) {
+pub async fn close(socket: Socket) {
+    close_within(socket, CLOSING).await;
+}
+
+/// Like [`close`], for output that cannot be requested again. A slow client may need minutes to read
+/// what the socket buffers hold.
+pub async fn close_session(socket: Socket) {
+    close_within(socket, STALL_LIMIT).await;
+}
+
+async fn close_within(mut socket: Socket, limit: Duration) {
     let normal = CloseFrame { code: CloseCode::Normal, reason: "".into() };
     socket.send(Message::Close(Some(normal))).await.ok();
+    // If the client has closed first, this sends the reply.
+    socket.flush().await.ok();
+
     let connection = socket.get_mut();
     connection.shutdown().await.ok();
     let mut rest = tokio::io::sink();
-    tokio::time::timeout(CLOSING, tokio::io::copy(connection, &mut rest)).await.ok();
+    tokio::time::timeout(limit, tokio::io::copy(connection, &mut rest)).await.ok();
+}
+
+/// Reads output whose client has left, until EOF or an error. The rate is limited, so that an
+/// endless writer does not occupy a core.
+pub async fn discard(mut output: impl AsyncRead + Unpin) {
+    let mut buffer = vec![0; DISCARD_CHUNK];
+    let mut since_pause = 0;
+    while let Ok(count @ 1..) = output.read(&mut buffer).await {
+        since_pause += count;
+        if since_pause >= DISCARD_CHUNK {
+            since_pause = 0;
+            tokio::time::sleep(DISCARD_PAUSE).await;
+        }
+    }
 }

@@ -4,6 +4,9 @@
 //! buffer. Linux discards them if the socket then receives anything, and kubectl sends a ping every
 //! five seconds. So the relay answers pings itself while there is output. It forwards the others,
 //! which keep the server's idle timeout from ending the session.
+//!
+//! The same holds for a client's last input, so the server's connection stays open after the client
+//! has left.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,6 +14,9 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, copy, sink, split};
 use tokio::sync::mpsc;
+
+use crate::peer::{Peer, PeerState};
+use crate::{STALL_LIMIT, discard};
 
 /// The maximum bytes of a frame that are buffered at a time.
 const MAX_PIECE: u64 = 64 << 10;
@@ -34,12 +40,30 @@ pub enum Protocol {
     Spdy,
 }
 
-/// Copies both ways until the client disconnects, since not every server ends a session at the end
-/// of its input.
+/// Copies both ways until the client disconnects, and then waits for the server to read the rest.
 ///
 /// # Errors
-/// The output could not be forwarded, or ends in the middle of a frame.
+/// The output ends in the middle of a frame, or the server does not read the input of a client that
+/// has disconnected.
 pub async fn run(
+    protocol: Protocol,
+    client: impl AsyncRead + AsyncWrite + Unpin,
+    mut server: impl AsyncRead + AsyncWrite + Unpin,
+) -> io::Result<()> {
+    let state = PeerState::default();
+    let client = Peer { connection: client, state: &state };
+    tokio::select! {
+        copied = copy_until_disconnect(protocol, client, &mut server) => copied?,
+        error = state.abandoned(STALL_LIMIT) => return Err(error),
+    }
+
+    // Not every server ends a session at the end of its input.
+    server.shutdown().await.ok();
+    tokio::time::timeout(STALL_LIMIT, discard(server)).await.ok();
+    Ok(())
+}
+
+async fn copy_until_disconnect(
     protocol: Protocol,
     client: impl AsyncRead + AsyncWrite,
     server: impl AsyncRead + AsyncWrite,
@@ -298,13 +322,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn client_disconnect_closes_the_session() {
-        for protocol in [Protocol::WebSocket, Protocol::Spdy] {
-            let (_, near_client) = duplex(64);
+    async fn input_of_a_disconnected_client_reaches_a_server_that_still_writes() {
+        let frames = [frame(&[0x82, 100], 100), frame(&[0, 0, 0, 1, 0, 0, 0, 100], 100)];
+        for (protocol, frame) in [Protocol::WebSocket, Protocol::Spdy].into_iter().zip(frames) {
+            let data = frame.repeat(10);
+            let (mut client, near_client) = duplex(data.len());
             let (near_server, mut server) = duplex(64);
+            client.write_all(&data).await.unwrap();
+            drop(client);
+            let relay = tokio::spawn(run(protocol, near_client, near_server));
 
-            run(protocol, near_client, near_server).await.expect("the session ends");
-            server.write_all(b"output").await.expect_err("nobody is there");
+            server.write_all(&data).await.expect("output is discarded");
+            let mut input = Vec::new();
+            server.read_to_end(&mut input).await.unwrap();
+            assert_eq!(input, data, "{protocol:?}");
+            server.write_all(&data).await.expect("the connection is only half-closed");
+
+            drop(server);
+            relay.await.unwrap().expect("the session ends");
         }
     }
 

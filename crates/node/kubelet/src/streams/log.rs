@@ -8,7 +8,7 @@ use futures_util::SinkExt;
 use http_body_util::BodyExt;
 use http_body_util::Full;
 use knarr_http::LingeringBody;
-use knarr_wsstream::{Encoding, Socket, close, is_wanted, upgrade};
+use knarr_wsstream::{Encoding, Socket, close_session, is_wanted, upgrade};
 use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
 use crate::serve::Answer;
@@ -48,5 +48,5 @@ async fn send(log: Answer, encoding: Encoding, mut socket: Socket) {
         };
     }
 
-    close(socket).await;
+    close_session(socket).await;
 }
