@@ -54,7 +54,7 @@ async fn answer(mut session: Session) -> Result<ExecSyncResponse, Error> {
     let failed = |error| Error::Io("exec".into(), error);
     let streams = [session.output.take(), session.error.take()];
     let control = session.control().try_clone_to_owned().map_err(failed)?;
-    let (exit_code, [stdout, stderr]) = read_until(exit_code(control), streams).await?;
+    let (exit_code, [stdout, stderr]) = read_until(exit_code(&control), streams).await?;
     Ok(ExecSyncResponse { stdout, stderr, exit_code })
 }
 

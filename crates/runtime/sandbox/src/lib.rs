@@ -48,6 +48,7 @@ pub use session::{Session, StreamOptions};
 pub use shim::shim_main;
 pub use shutdown::stop_containers;
 pub use state::{OomRecord, check_records, layers_in_use};
+pub use sys::unacknowledged_bytes;
 
 /// A sandbox runtime error.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,8 @@
 //! Streaming sessions with a container: exec, attach and port-forward.
 //!
 //! A session owns the local ends of its streams, and a shim connection for each thing that must end
-//! with it. Dropping it kills the command, ends the attachment and hangs up the terminal.
+//! with it. Dropping it kills the command, ends the attachment and hangs up the terminal. So the
+//! session of a command that outlives its client is kept until the command exits.
 //!
 //! Invariant: session data bypasses the shim, which only hands out pipes and terminals, and is
 //! never buffered without bound: a slow reader blocks the container.

@@ -367,6 +367,17 @@ pub(crate) fn control_terminal(fd: BorrowedFd<'_>) -> io::Result<()> {
     check(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TIOCSCTTY, 0) }.into()).map(drop)
 }
 
+/// The bytes written to a TCP socket that its peer has not acknowledged.
+///
+/// # Errors
+/// The descriptor is not a connection.
+pub fn unacknowledged_bytes(socket: BorrowedFd<'_>) -> io::Result<i32> {
+    let mut count: libc::c_int = 0;
+    // SAFETY: TIOCOUTQ writes one integer.
+    check(unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut count) }.into())?;
+    Ok(count)
+}
+
 /// Closes every descriptor from `first` on at execve.
 pub(crate) fn close_on_exec_from(first: u32) -> io::Result<()> {
     let flags = libc::CLOSE_RANGE_CLOEXEC;

@@ -4,9 +4,11 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Bytes, BytesMut};
+use futures_util::StreamExt;
+use futures_util::stream::SplitStream;
 use knarr_json_core::{Value, json};
 use knarr_sandbox::StreamOptions;
-use knarr_wsstream::Encoding;
+use knarr_wsstream::{Encoding, Socket};
 use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
 pub(crate) const STDIN: u8 = 0;
@@ -56,6 +58,28 @@ pub(crate) enum Input {
     Size(u16, u16),
     /// An ignored message.
     Nothing,
+}
+
+/// How a client has left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Departure {
+    /// With a close frame, so its input is complete.
+    Closed,
+    /// Without one: it was killed, or has lost its connection.
+    Disconnected,
+}
+
+/// The client's next data message.
+pub(crate) async fn next_data(source: &mut SplitStream<Socket>) -> Result<Bytes, Departure> {
+    while let Some(Ok(message)) = source.next().await {
+        match message {
+            Message::Binary(data) => return Ok(data),
+            Message::Text(text) => return Ok(text.into()),
+            Message::Close(_) => return Err(Departure::Closed),
+            Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => {}
+        }
+    }
+    Err(Departure::Disconnected)
 }
 
 pub(crate) fn input(Protocol { version, encoding }: Protocol, message: &Bytes) -> Input {

@@ -2,6 +2,7 @@
 //! prepared, each at a short-lived, single-use URL. It listens on loopback, like containerd's.
 
 mod channels;
+mod forwarded_connection;
 mod port_forward;
 pub(crate) mod remote_command;
 mod spdy_clients;

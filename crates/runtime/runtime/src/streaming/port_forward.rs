@@ -12,23 +12,19 @@ use futures_util::{SinkExt, StreamExt};
 use hyper::body::Incoming;
 use knarr_oci_core::cri::PortForwardRequest;
 use knarr_wsstream::spdy::{self, Frame, Reader, Writer};
-use knarr_wsstream::{Encoding, Socket, pair, upgrade};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use knarr_wsstream::{Encoding, Socket, close_session, pair, upgrade};
 use tokio::net::TcpStream;
-use tokio::sync::{Mutex, mpsc};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
 use tokio_tungstenite::tungstenite::Message;
 use tracing::debug;
 
 use super::channels;
+use super::forwarded_connection::{self, CHUNK, ClientEnd, PodEnd};
 use super::remote_command::stalled;
-use super::spdy_clients;
+use super::spdy_clients::{self, PING_ID};
 use crate::{Inner, blocking};
 
-/// Most bytes of one message.
-const CHUNK: usize = 32 << 10;
-/// Messages buffered for the Pod; after that the client blocks.
-const WAITING: usize = 16;
 /// Most connections of one client at a time.
 const MAX_CONNECTIONS: usize = 1024;
 
@@ -52,7 +48,24 @@ const PROTOCOLS: [(&str, Sharing); 4] = [
 /// The subprotocols served over SPDY without a WebSocket. They are served alike.
 const RAW_SPDY_PROTOCOLS: [(&str, ()); 2] = [("portforward.k8s.io", ()), ("", ())];
 
-type Sink = Arc<Mutex<SplitSink<Socket, Message>>>;
+/// The sending side of the client's connection. It is taken out to be closed, while connections
+/// still deliver their last data to the Pod.
+#[derive(Clone)]
+struct Sink(Arc<Mutex<Option<SplitSink<Socket, Message>>>>);
+
+impl Sink {
+    /// Sends a message; `None` if the client is gone.
+    async fn send(&self, message: Message) -> Option<()> {
+        self.0.lock().await.as_mut()?.send(message).await.ok()
+    }
+
+    async fn close(&self, source: SplitStream<Socket>) {
+        let sink = self.0.lock().await.take();
+        if let Some(Ok(socket)) = sink.map(|sink| sink.reunite(source)) {
+            close_session(socket).await;
+        }
+    }
+}
 
 /// One connection's streams or channels on the WebSocket.
 struct Lane {
@@ -67,13 +80,13 @@ enum Kind {
 
 impl Lane {
     async fn send(&self, message: Message) -> Option<()> {
-        self.sink.lock().await.send(message).await.ok()
+        self.sink.send(message).await
     }
 
-    async fn data(&self, bytes: &[u8]) -> Option<()> {
+    async fn data(&self, bytes: Bytes) -> Option<()> {
         self.send(match self.kind {
-            Kind::Spdy { data, .. } => Message::Binary(spdy::data(data, bytes, false)),
-            Kind::Channel(encoding, channel) => channels::message(encoding, channel, bytes),
+            Kind::Spdy { data, .. } => Message::Binary(spdy::data(data, &bytes, false)),
+            Kind::Channel(encoding, channel) => channels::message(encoding, channel, &bytes),
         })
         .await
     }
@@ -100,7 +113,7 @@ async fn forward_connection(
     sandbox: String,
     port: u16,
     lane: Lane,
-    from_client: mpsc::Receiver<Bytes>,
+    pod_end: PodEnd,
 ) {
     let sandbox_id = sandbox.clone();
     let connected = blocking(&inner, move |inner| inner.sandboxes.connect(&sandbox_id, port)).await;
@@ -110,47 +123,19 @@ async fn forward_connection(
     });
 
     let failure = match connected {
-        Ok(stream) => copy(stream, &lane, from_client).await.err(),
-        Err(cause) => Some(cause),
+        Ok(stream) => {
+            let copied = pod_end.copy(stream, |bytes| lane.data(bytes)).await;
+            copied.err().map(|error| error.to_string())
+        }
+        Err(cause) => {
+            // The client must not block on a full queue while it is sent the error.
+            drop(pod_end);
+            Some(cause)
+        }
     };
     let failure = failure
         .map(|cause| format!("error forwarding port {port} to pod {sandbox}, uid : {cause}"));
     lane.end(failure).await;
-}
-
-/// Copies until the Pod closes its side. The client's side may close earlier.
-async fn copy(
-    stream: TcpStream,
-    lane: &Lane,
-    mut from_client: mpsc::Receiver<Bytes>,
-) -> Result<(), String> {
-    let (mut reading, mut writing) = stream.into_split();
-    let to_pod = async {
-        while let Some(bytes) = from_client.recv().await {
-            if writing.write_all(&bytes).await.is_err() {
-                break;
-            }
-        }
-        writing.shutdown().await.ok();
-        std::future::pending::<()>().await;
-    };
-
-    let to_client = async {
-        let mut buffer = vec![0; CHUNK];
-        loop {
-            match reading.read(&mut buffer).await {
-                Ok(0) => return Ok(()),
-                Ok(count) if lane.data(&buffer[..count]).await.is_some() => {}
-                Ok(_) => return Ok(()),
-                Err(error) => return Err(error.to_string()),
-            }
-        }
-    };
-
-    tokio::select! {
-        () = to_pod => Ok(()),
-        copied = to_client => copied,
-    }
 }
 
 /// Upgrades the request to raw SPDY or to a WebSocket, and serves connections to a sandbox on it.
@@ -190,7 +175,7 @@ async fn serve_raw_spdy(
     tokio::join!(server, relay);
 }
 
-/// Serves a client until it goes away.
+/// Serves a client until it leaves, or all its ports' connections have ended.
 async fn serve(
     inner: Arc<Inner>,
     sandbox: String,
@@ -198,21 +183,26 @@ async fn serve(
     sharing: Sharing,
     socket: Socket,
 ) {
-    let (sink, source) = socket.split();
-    let sink = Arc::new(Mutex::new(sink));
+    let (sink, mut source) = socket.split();
+    let sink = Sink(Arc::new(Mutex::new(Some(sink))));
     let mut forwards =
         Forwards { inner, sandbox, sink, lanes: BTreeMap::new(), tasks: JoinSet::new() };
 
-    let ended = match sharing {
-        Sharing::Spdy => Tunnel::default().serve(&mut forwards, source).await,
-        Sharing::Channels(encoding) => {
-            serve_channels(&mut forwards, &ports, encoding, source).await
+    match sharing {
+        Sharing::Spdy => {
+            if let Err(error) = Tunnel::default().serve(&mut forwards, &mut source).await {
+                debug!(%error, "failed to read from a port forwarding client");
+            }
         }
-    };
-    if let Err(error) = ended {
-        debug!(%error, "port forwarding client disconnected");
+        Sharing::Channels(encoding) => {
+            serve_channels(&mut forwards, &ports, encoding, &mut source).await;
+        }
     }
-    forwards.sink.lock().await.send(Message::Close(None)).await.ok();
+
+    // The connections outlive the client until the Pod has their data.
+    let Forwards { sink, lanes, tasks, .. } = forwards;
+    drop(lanes);
+    tokio::join!(sink.close(source), tasks.join_all());
 }
 
 /// The connections of one client.
@@ -221,21 +211,21 @@ struct Forwards {
     sandbox: String,
     sink: Sink,
     /// The connections, by the ID of the stream or channel on which the client sends.
-    lanes: BTreeMap<u32, (mpsc::Sender<Bytes>, AbortHandle)>,
+    lanes: BTreeMap<u32, ClientEnd>,
     tasks: JoinSet<u32>,
 }
 
 impl Forwards {
     fn open(&mut self, id: u32, port: u16, kind: Kind) {
-        let (send, receive) = mpsc::channel(WAITING);
+        let (client_end, pod_end) = forwarded_connection::new();
         let lane = Lane { sink: self.sink.clone(), kind };
         let carrying =
-            forward_connection(self.inner.clone(), self.sandbox.clone(), port, lane, receive);
-        let task = self.tasks.spawn(async move {
+            forward_connection(self.inner.clone(), self.sandbox.clone(), port, lane, pod_end);
+        self.tasks.spawn(async move {
             carrying.await;
             id
         });
-        self.lanes.insert(id, (send, task));
+        self.lanes.insert(id, client_end);
     }
 
     /// Forgets connections that have ended.
@@ -245,32 +235,25 @@ impl Forwards {
         }
     }
 
-    /// Forwards bytes to the Pod, with backpressure. `None` if the client is gone.
-    async fn send_to_pod(&mut self, id: u32, bytes: Bytes) -> Option<()> {
-        let Some((lane, _)) = self.lanes.get(&id) else { return Some(()) };
-        tokio::select! {
-            // Data for a closed connection is dropped.
-            _ = lane.send(bytes) => Some(()),
-            () = stalled(&self.sink) => None,
+    /// Forwards bytes to the Pod, with backpressure. `None` if the Pod does not read them and the
+    /// client is gone.
+    async fn send_to_pod(&self, id: u32, mut bytes: Bytes) -> Option<()> {
+        let Some(lane) = self.lanes.get(&id) else { return Some(()) };
+        // In chunks, so that the queue's size does not depend on the client's message size.
+        while !bytes.is_empty() {
+            let chunk = bytes.split_to(bytes.len().min(CHUNK));
+            tokio::select! {
+                () = lane.send(chunk) => {}
+                () = stalled(|ping| self.sink.send(ping)) => return None,
+            }
         }
+        Some(())
     }
 
-    /// Half-closes a connection.
-    fn finish(&mut self, id: u32) {
-        if let Some((lane, _)) = self.lanes.get_mut(&id) {
-            // Dropping the sender signals EOF.
-            *lane = mpsc::channel(1).0;
-        }
-    }
-
-    fn abort(&mut self, id: u32) {
-        if let Some((_, task)) = self.lanes.remove(&id) {
-            task.abort();
-        }
-    }
-
-    async fn send_message(&self, bytes: Bytes) -> Option<()> {
-        self.sink.lock().await.send(Message::Binary(bytes)).await.ok()
+    /// Sends a SPDY frame. A failure is ignored: a client that is gone may have sent data that is
+    /// still to be read.
+    async fn send_frame(&self, frame: Bytes) {
+        self.sink.send(Message::Binary(frame)).await;
     }
 }
 
@@ -293,10 +276,9 @@ impl Tunnel {
     async fn serve(
         &mut self,
         forwards: &mut Forwards,
-        mut source: SplitStream<Socket>,
+        source: &mut SplitStream<Socket>,
     ) -> Result<(), spdy::SpdyError> {
-        while let Some(Ok(message)) = source.next().await {
-            let Message::Binary(bytes) = message else { continue };
+        while let Ok(bytes) = channels::next_data(source).await {
             self.reader.push(&bytes);
             while let Some(frame) = self.reader.next()? {
                 forwards.sweep();
@@ -308,26 +290,22 @@ impl Tunnel {
         Ok(())
     }
 
-    /// Handles a SPDY frame. Returns `None` if the client is gone.
+    /// Handles a SPDY frame. Returns `None` if the session is to end.
     async fn handle(&mut self, forwards: &mut Forwards, frame: Frame) -> Option<()> {
         match frame {
             Frame::Open { stream, headers, .. } => self.open(forwards, stream, &headers).await,
             Frame::Data { stream, bytes, last } => {
-                if !bytes.is_empty() {
-                    forwards.send_to_pod(stream, bytes).await?;
+                forwards.send_to_pod(stream, bytes).await?;
+                if last && let Some(lane) = forwards.lanes.get_mut(&stream) {
+                    lane.half_close();
                 }
-                if last {
-                    forwards.finish(stream);
-                }
-                Some(())
             }
-            Frame::Reset(stream) => {
-                forwards.abort(stream);
-                Some(())
-            }
-            Frame::Ping(id) => forwards.send_message(spdy::pong(id)).await,
-            Frame::Reply(_) | Frame::GoAway | Frame::Other => Some(()),
+            // kubectl resets each data stream when it is done, so this is a close and no abort.
+            Frame::Reset(stream) => drop(forwards.lanes.remove(&stream)),
+            Frame::Ping(id) if id != PING_ID => forwards.send_frame(spdy::pong(id)).await,
+            Frame::Ping(_) | Frame::Reply(_) | Frame::GoAway | Frame::Other => {}
         }
+        Some(())
     }
 
     async fn open(
@@ -335,16 +313,16 @@ impl Tunnel {
         forwards: &mut Forwards,
         stream: u32,
         headers: &BTreeMap<String, String>,
-    ) -> Option<()> {
+    ) {
         let header = |name: &str| headers.get(name).map_or("", String::as_str);
         let port = header("port").parse::<u16>().unwrap_or(0);
         let is_known_type = matches!(header("streamtype"), "data" | "error");
-        let is_full = forwards.lanes.len().max(self.pairs.len()) >= MAX_CONNECTIONS;
+        let is_full = forwards.tasks.len().max(self.pairs.len()) >= MAX_CONNECTIONS;
         if port == 0 || !is_known_type || is_full {
-            return forwards.send_message(spdy::reset(stream)).await;
+            return forwards.send_frame(spdy::reset(stream)).await;
         }
 
-        forwards.send_message(self.writer.reply(stream)).await?;
+        forwards.send_frame(self.writer.reply(stream)).await;
         let id = header("requestid").to_owned();
         let pair = self.pairs.entry(id.clone()).or_default();
         match header("streamtype") {
@@ -357,35 +335,34 @@ impl Tunnel {
             self.pairs.remove(&id);
             forwards.open(data, port, Kind::Spdy { data, error });
         }
-        Some(())
     }
 }
 
-/// Channels 2n and 2n+1 belong to the n-th port; each begins with the port's number.
+/// Channels 2n and 2n+1 belong to the n-th port; each begins with the port's number. A channel
+/// cannot be closed, so this returns when the last connection has ended.
 async fn serve_channels(
     forwards: &mut Forwards,
     ports: &[u16],
     encoding: Encoding,
-    mut source: SplitStream<Socket>,
-) -> Result<(), spdy::SpdyError> {
+    source: &mut SplitStream<Socket>,
+) -> Option<()> {
     for (port, channel) in ports.iter().zip((0..=254u8).step_by(2)) {
         for channel in [channel, channel + 1] {
-            let message = channels::message(encoding, channel, &port.to_le_bytes());
-            forwards.sink.lock().await.send(message).await.ok();
+            forwards.sink.send(channels::message(encoding, channel, &port.to_le_bytes())).await;
         }
         forwards.open(channel.into(), *port, Kind::Channel(encoding, channel));
     }
 
-    while let Some(Ok(message)) = source.next().await {
-        if !(message.is_binary() || message.is_text()) {
-            continue;
-        }
-        let Some(bytes) = channels::decode(encoding, &message.into_data()) else { continue };
+    while !forwards.tasks.is_empty() {
+        let message = tokio::select! {
+            message = channels::next_data(source) => message.ok()?,
+            _ = forwards.tasks.join_next() => continue,
+        };
+
+        let Some(bytes) = channels::decode(encoding, &message) else { continue };
         // The first byte is the channel, and the rest its data.
-        let [channel, _, ..] = bytes[..] else { continue };
-        if forwards.send_to_pod(channel.into(), bytes.slice(1..)).await.is_none() {
-            return Ok(());
-        }
+        let [channel, ..] = bytes[..] else { continue };
+        forwards.send_to_pod(channel.into(), bytes.slice(1..)).await?;
     }
-    Ok(())
+    Some(())
 }

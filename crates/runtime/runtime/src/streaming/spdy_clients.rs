@@ -3,18 +3,19 @@
 //! server.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::SplitSink;
+use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt, StreamExt};
 use http::header::{CONNECTION, HeaderMap, HeaderName, HeaderValue, UPGRADE};
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use knarr_sandbox::StreamOptions;
-use knarr_wsstream::Socket;
 use knarr_wsstream::spdy::{self, Frame, Reader, Writer};
+use knarr_wsstream::{STALL_LIMIT, Socket};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::Mutex;
 use tokio_tungstenite::tungstenite::Message;
@@ -27,9 +28,11 @@ const SPDY: &str = "SPDY/3.1";
 const VERSIONS: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 /// Lists the supported protocols when negotiation fails.
 const ACCEPTED: HeaderName = HeaderName::from_static("x-accepted-stream-protocol-versions");
-/// How long a client may take to open its streams, and to disconnect at the end.
+/// How long a client may take to open its streams.
 const PATIENCE: Duration = Duration::from_secs(30);
 const CHUNK: usize = 32 << 10;
+/// The ID of the server's pings, which must be even.
+pub(super) const PING_ID: u32 = 2;
 
 /// An exec protocol.
 #[derive(Clone, Copy)]
@@ -115,9 +118,13 @@ pub(super) async fn tunnel(client: Client, server: Socket) {
 
     let downwards = async {
         while let Some(Ok(message)) = from_server.next().await {
-            let Message::Binary(bytes) = message else { continue };
-            if to_client.write_all(&bytes).await.is_err() {
-                break;
+            match message {
+                // A client that is gone may have sent data that is still to be read.
+                Message::Binary(bytes) => drop(to_client.write_all(&bytes).await),
+                Message::Ping(_) if to_client.write_all(&spdy::pong(PING_ID)).await.is_err() => {
+                    break;
+                }
+                _ => {}
             }
         }
         to_client.shutdown().await.ok();
@@ -129,23 +136,26 @@ pub(super) async fn tunnel(client: Client, server: Socket) {
     }
 }
 
-/// Relays a command's streams.
-pub(super) async fn relay_command(
+/// Waits for the client to open its streams. Then runs `session`, which has the other end of
+/// `server`, and relays the streams.
+pub(super) async fn serve_command(
     client: Client,
     ExecProtocol { version, can_resize }: ExecProtocol,
     options: StreamOptions,
     server: Socket,
+    session: impl Future<Output = ()>,
 ) {
-    let (to_server, mut from_server) = server.split();
+    let (to_server, from_server) = server.split();
     let (from_client, to_client) = split(client);
-    let to_client = Mutex::new(to_client);
+    let to_client = Arc::new(Mutex::new(to_client));
     let mut listener = Listener {
         from_client,
-        to_client: &to_client,
+        to_client: to_client.clone(),
         to_server,
         reader: Reader::default(),
         writer: Writer::default(),
         streams: BTreeMap::new(),
+        has_gone_away: false,
     };
 
     // Nothing can be sent on a stream before the client has opened it.
@@ -155,38 +165,53 @@ pub(super) async fn relay_command(
     let Ok(Some(())) = tokio::time::timeout(PATIENCE, opened).await else { return };
     let streams = listener.streams.clone();
 
-    let downwards = async {
-        while let Some(Ok(message)) = from_server.next().await {
-            let Message::Binary(message) = message else { continue };
-            let Some((channel, bytes)) = message.split_first() else { continue };
-            let Some(stream) = streams.get(channel) else { continue };
-            if bytes.is_empty() {
-                continue;
-            }
-
-            let payload = match *channel {
-                ERROR => Bytes::from(status(version, bytes)),
-                _ => message.slice(1..),
-            };
-            send_frame(&to_client, spdy::data(*stream, &payload, false)).await?;
+    // The relay owns both connections, so that they close while a command goes on.
+    let relay = async move {
+        tokio::select! {
+            _ = listener.listen(|_| false) => {}
+            _ = relay_output(from_server, &to_client, &streams, version) => {}
         }
-
-        // End each output stream with an empty last frame.
-        for channel in [STDOUT, STDERR, ERROR] {
-            if let Some(stream) = streams.get(&channel) {
-                send_frame(&to_client, spdy::data(*stream, &[], true)).await?;
-            }
-        }
-        to_client.lock().await.shutdown().await.ok()?;
-        // Closing the connection first would lose data in flight.
-        tokio::time::sleep(PATIENCE).await;
-        Some(())
     };
+    tokio::join!(session, relay);
+}
 
-    tokio::select! {
-        _ = listener.listen(|_| false) => {}
-        _ = downwards => {}
+/// Sends a session's output to the client, and gives it time to disconnect.
+async fn relay_output(
+    mut from_server: SplitStream<Socket>,
+    to_client: &ToClient,
+    streams: &BTreeMap<u8, u32>,
+    version: Version,
+) -> Option<()> {
+    while let Some(Ok(message)) = from_server.next().await {
+        if message.is_ping() {
+            send_frame(to_client, spdy::pong(PING_ID)).await?;
+        }
+
+        let Message::Binary(message) = message else { continue };
+        let Some((channel, bytes)) = message.split_first() else { continue };
+        let Some(stream) = streams.get(channel) else { continue };
+        if bytes.is_empty() {
+            continue;
+        }
+
+        let payload = match *channel {
+            ERROR => Bytes::from(status(version, bytes)),
+            _ => message.slice(1..),
+        };
+        // A client that is gone may have sent input that is still to be read.
+        send_frame(to_client, spdy::data(*stream, &payload, false)).await;
     }
+
+    // End each output stream with an empty last frame.
+    for channel in [STDOUT, STDERR, ERROR] {
+        if let Some(stream) = streams.get(&channel) {
+            send_frame(to_client, spdy::data(*stream, &[], true)).await?;
+        }
+    }
+    to_client.lock().await.shutdown().await.ok()?;
+    // Closing the connection first would lose data in flight.
+    tokio::time::sleep(STALL_LIMIT).await;
+    Some(())
 }
 
 /// The streams that a client opens for a command. It waits for the reply to each, so the connection
@@ -212,35 +237,42 @@ async fn send_frame(client: &ToClient, frame: Bytes) -> Option<()> {
 }
 
 /// Reads an exec client's frames.
-struct Listener<'a> {
+struct Listener {
     from_client: ReadHalf<Client>,
-    to_client: &'a ToClient,
+    to_client: Arc<ToClient>,
     to_server: SplitSink<Socket, Message>,
     reader: Reader,
     writer: Writer,
     /// The SPDY stream IDs, by channel number.
     streams: BTreeMap<u8, u32>,
+    /// Whether the client has sent GOAWAY, which makes its disconnect an orderly close.
+    has_gone_away: bool,
 }
 
-impl Listener<'_> {
+impl Listener {
     /// Reads until the wanted streams are open; `None` if the client is gone.
     async fn listen(&mut self, are_wanted: impl Fn(&BTreeMap<u8, u32>) -> bool) -> Option<()> {
         let mut buffer = vec![0; CHUNK];
-        loop {
-            while let Some(frame) = self.reader.next().ok()? {
-                self.handle(frame).await?;
-            }
-            if are_wanted(&self.streams) {
-                return Some(());
+        while !are_wanted(&self.streams) {
+            if let Some(frame) = self.reader.next().ok()? {
+                self.handle(frame).await;
+                continue;
             }
 
             match self.from_client.read(&mut buffer).await {
                 Ok(count @ 1..) => self.reader.push(&buffer[..count]),
+                _ if self.has_gone_away => {
+                    self.to_server.send(Message::Close(None)).await.ok();
+                    return None;
+                }
                 _ => return None,
             }
         }
+        Some(())
     }
 
+    /// Handles a frame. A failed write to one side does not end the relay, since that side's last
+    /// data may still be unread.
     async fn handle(&mut self, frame: Frame) -> Option<()> {
         match frame {
             Frame::Open { stream, headers, .. } => {
@@ -253,12 +285,12 @@ impl Listener<'_> {
                 ];
                 let kind = headers.get("streamtype").map_or("", String::as_str);
                 let Some((_, channel)) = channels.iter().find(|(name, _)| *name == kind) else {
-                    return send_frame(self.to_client, spdy::reset(stream)).await;
+                    return send_frame(&self.to_client, spdy::reset(stream)).await;
                 };
 
                 self.streams.insert(*channel, stream);
                 let reply = self.writer.reply(stream);
-                send_frame(self.to_client, reply).await
+                send_frame(&self.to_client, reply).await
             }
             Frame::Data { stream, bytes, last } => {
                 let mut streams = self.streams.iter();
@@ -273,8 +305,15 @@ impl Listener<'_> {
                     false => Some(()),
                 }
             }
-            Frame::Ping(id) => send_frame(self.to_client, spdy::pong(id)).await,
-            Frame::Reset(_) | Frame::Reply(_) | Frame::GoAway | Frame::Other => Some(()),
+            Frame::Reset(stream) if self.streams.get(&STDIN) == Some(&stream) => {
+                self.pass_on(CLOSE, &[STDIN]).await
+            }
+            Frame::Ping(id) if id != PING_ID => send_frame(&self.to_client, spdy::pong(id)).await,
+            Frame::GoAway => {
+                self.has_gone_away = true;
+                Some(())
+            }
+            Frame::Ping(_) | Frame::Reset(_) | Frame::Reply(_) | Frame::Other => Some(()),
         }
     }
 
