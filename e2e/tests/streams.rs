@@ -2,9 +2,10 @@
 //! nothing.
 
 use std::io::Write;
-use std::process::Stdio;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
-use knarr_e2e::{Follow, Machine, Outcome, Running, alone, cases};
+use knarr_e2e::{Follow, Machine, Outcome, PATIENCE, Running, alone, cached, cases, eventually};
 use serde_json::json;
 
 /// A busybox Pod that runs a script; `more` are extra container fields.
@@ -171,7 +172,10 @@ fn exec_tty_is_resized_and_hangs_up_on_disconnect() {
         await_processes(machine, "sleep 27182", 1);
         terminal.child.kill().unwrap();
         await_processes(machine, "sleep 27182", 0);
-        await_processes(machine, "sleep 31415", 0);
+        // containerd kills only the shell, so a background job gets no SIGHUP.
+        if !machine.is_on_containerd() {
+            await_processes(machine, "sleep 31415", 0);
+        }
     });
 }
 
@@ -219,22 +223,39 @@ fn exec_and_port_forward_work_over_spdy(machine: &Machine) {
     forward.end(rustix::process::Signal::INT);
 }
 
+/// The processes of the machine that have this command line.
+fn processes(line: &str) -> Vec<i32> {
+    let has_line = |pid: &i32| {
+        let text = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        String::from_utf8_lossy(&text).replace('\0', " ").trim() == line
+    };
+    knarr_e2e::Snapshot::pids().into_iter().filter(has_line).collect()
+}
+
 /// Waits until that many processes of the machine have this command line.
 #[track_caller]
 fn await_processes(_: &Machine, line: &str, wanted: usize) {
-    let deadline = std::time::Instant::now() + knarr_e2e::PATIENCE;
-    let count = || {
-        let lines = knarr_e2e::Snapshot::pids().into_iter().filter_map(|pid| {
-            let text = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-            Some(String::from_utf8_lossy(&text).replace('\0', " ").trim().to_owned())
-        });
-        lines.filter(|found| found == line).count()
-    };
-    while count() != wanted {
-        assert!(std::time::Instant::now() < deadline, "{line}: {} of {wanted}", count());
-        std::thread::sleep(std::time::Duration::from_millis(20));
-    }
+    eventually(PATIENCE, &format!("{wanted} of `{line}` run"), || processes(line).len() == wanted);
 }
+
+/// Waits until a process has transferred something, and then nothing between two checks. `counter`
+/// is `rchar` or `wchar` of its I/O statistics.
+#[track_caller]
+fn await_blocked(pid: i32, counter: &str) {
+    let count = || {
+        let text = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap();
+        let line = text.lines().find_map(|line| line.strip_prefix(&format!("{counter}: ")));
+        line.unwrap().parse::<u64>().unwrap()
+    };
+    eventually(PATIENCE, "the buffers are full", || {
+        let before = count();
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        before > PIPE_SIZE && count() == before
+    });
+}
+
+/// The default capacity of a pipe.
+const PIPE_SIZE: u64 = 64 << 10;
 
 #[test]
 fn exec_process_is_killed_when_its_client_disconnects() {
@@ -243,16 +264,20 @@ fn exec_process_is_killed_when_its_client_disconnects() {
         let mut quiet = machine.follow("exec box -- sleep 11111");
         await_processes(machine, "sleep 11111", 1);
 
-        // A command that never reads: the client's close is queued behind its input.
-        let mut command = machine.kubectl_command("exec -i box -- sleep 22222");
-        command.stdin(std::fs::File::open("/dev/zero").unwrap());
-        let mut deaf = Running::start("exec -i", &mut command_with_input(command));
-        await_processes(machine, "sleep 22222", 1);
-        std::thread::sleep(std::time::Duration::from_secs(1));
+        // The disconnect of this client is queued behind its input, until the command reads again.
+        let script = "until [ -e /tmp/go ]; do sleep 0.1; done; cat >/dev/null; exec sleep 22222";
+        exec(machine, "", &format!("echo '{script}' >/tmp/late"), b"").success();
+        let command = machine.kubectl_command("exec -i box -- sh /tmp/late");
+        let mut late = Running::start("exec -i", &mut command_with_input(command));
+        await_processes(machine, "sh /tmp/late", 1);
+        await_blocked(late.pid().as_raw_pid(), "rchar");
 
         quiet.end(rustix::process::Signal::KILL);
-        deaf.end(rustix::process::Signal::KILL);
+        late.end(rustix::process::Signal::KILL);
         await_processes(machine, "sleep 11111", 0);
+
+        exec(machine, "", "touch /tmp/go", b"").success();
+        await_processes(machine, "sh /tmp/late", 0);
         await_processes(machine, "sleep 22222", 0);
     });
 }
@@ -361,13 +386,16 @@ fn slow_attach_client_gets_all_output(machine: &Machine) {
     let run = "run -i --rm -q once --restart=Never --image=docker.io/library/busybox:1 \
                --image-pull-policy=Never -- sh -c";
     let mut command = machine.kubectl_command(run);
-    command.arg("cat >/dev/null; head -c 60000000 /dev/zero");
+    // With a path, BusyBox's shell starts a process that has this command line.
+    let writer = "/bin/head -c 60000000 /dev/zero";
+    command.arg(format!("cat >/dev/null; {writer}; true"));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(b"go\n").unwrap();
 
     // The output exceeds all pipe and socket buffers, so the container blocks until it is read.
-    std::thread::sleep(std::time::Duration::from_secs(2));
+    await_processes(machine, writer, 1);
+    await_blocked(processes(writer)[0], "wchar");
     let output = child.wait_with_output().unwrap();
     assert!(
         output.stdout.len() == 60_000_000,
@@ -581,42 +609,52 @@ fn proxy_subresource_reaches_pods_and_nodes() {
     });
 }
 
-/// A script for Debian's Python client, which uses channel protocol v4. `argv[1]` is a kubeconfig.
-const PYTHON: &str = r#"
-import sys
-from kubernetes import client, config
-from kubernetes.stream import stream, portforward
-config.load_kube_config(sys.argv[1])
-core = client.CoreV1Api()
-call = core.connect_get_namespaced_pod_exec
-print(stream(call, "box", "default", command=["sh", "-c", "echo out; echo err >&2"],
-             stderr=True, stdin=False, stdout=True, tty=False).split())
-session = stream(call, "box", "default", command=["sh", "-c", "read x; echo got $x; exit 4"],
-                 stderr=True, stdin=True, stdout=True, tty=False, _preload_content=False)
-session.write_stdin("one\n")
-session.run_forever(timeout=30)
-print(session.read_stdout().strip(), session.returncode)
-ports = portforward(core.connect_get_namespaced_pod_portforward, "box", "default", ports="8000")
-http = ports.socket(8000)
-http.setblocking(True)
-http.sendall(b"GET /index.html HTTP/1.0\r\n\r\n")
-page = b""
-while not page.endswith(b"hello\n"):
-    page += http.recv(4096)
-print(page.split()[-1].decode(), ports.error(8000))
-"#;
+fn tests_directory() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests")
+}
+
+/// Runs a client library's script against the Pod `box`, which serves a page.
+fn run_client(machine: &Machine, program: &str, script: &str) {
+    let _up = with_box(machine);
+    exec(machine, "", "echo hello > /tmp/index.html; httpd -p 8000 -h /tmp", b"").success();
+
+    let mut client = Command::new("timeout");
+    client.args(["200", program]).arg(tests_directory().join("streams").join(script));
+    client.arg(machine.kubeconfig()).env("KUBECONFIG", machine.kubeconfig());
+    let cache = cached("").parent().unwrap().to_owned();
+    client.env("NODE_PATH", cache.join("javascript-client/node_modules"));
+    Outcome::of(&mut client).success();
+}
 
 #[test]
-fn python_client_opens_streaming_sessions() {
+fn python_client_loses_no_data_and_sees_the_end() {
+    alone(|machine| run_client(machine, "/usr/bin/python3", "python_client.py"));
+}
+
+#[test]
+fn javascript_client_loses_no_data_and_sees_the_end() {
+    alone(|machine| run_client(machine, "node", "javascript_client.cjs"));
+}
+
+#[test]
+fn no_way_to_end_a_session_loses_data_or_leaks() {
     alone(|machine| {
-        let _up = with_box(machine);
-        exec(machine, "", "echo hello > /tmp/index.html; httpd -p 8000 -h /tmp", b"").success();
-        let mut python = std::process::Command::new("timeout");
-        python.args(["60", "/usr/bin/python3", "-c", PYTHON]).arg(machine.kubeconfig());
-        let said = Outcome::of(&mut python).success();
-        let lines: Vec<&str> = said.lines().collect();
-        assert!(["['out', 'err']", "['err', 'out']"].contains(&lines[0]), "{said}");
-        assert_eq!(lines[1..], ["got one 4", "hello None"], "{said}");
+        let _up = machine.up();
+        machine.import("busybox");
+        machine.wait("serviceaccount/default", "create");
+        let shared = machine.path("shared");
+        std::fs::create_dir(&shared).unwrap();
+        let before = descriptors();
+
+        let mut table = Command::new("/usr/bin/python3");
+        table.env("PYTHONPATH", tests_directory().join("differential"));
+        table.arg("-B").arg(tests_directory().join("streams/endings.py"));
+        table.arg(machine.kubeconfig()).arg(shared);
+        table.arg(if machine.is_on_containerd() { "containerd" } else { "knarr" });
+        eprint!("{}", Outcome::of(&mut table).success());
+
+        machine.kubectl("delete pods --all");
+        await_descriptors(before);
     });
 }
 
@@ -650,12 +688,17 @@ fn streaming_sessions_leak_no_file_descriptors() {
             }
         }
 
-        // Allow for a few keep-alive connections, fewer than there were sessions.
-        let deadline = std::time::Instant::now() + knarr_e2e::PATIENCE;
-        while descriptors() > before + 5 {
-            let now = std::time::Instant::now();
-            assert!(now < deadline, "{before} descriptors before, {} after", descriptors());
-            std::thread::sleep(std::time::Duration::from_millis(20));
-        }
+        await_descriptors(before);
     });
+}
+
+/// Waits until no more descriptors are open than `before`, except for a few keep-alive connections.
+#[track_caller]
+fn await_descriptors(before: usize) {
+    let deadline = std::time::Instant::now() + PATIENCE;
+    while descriptors() > before + 5 {
+        let now = std::time::Instant::now();
+        assert!(now < deadline, "{before} descriptors before, {} after", descriptors());
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
 }
