@@ -180,8 +180,8 @@ pub async fn close(socket: Socket) {
     close_within(socket, CLOSING).await;
 }
 
-/// Like [`close`], for output that cannot be requested again. A slow client may need minutes to read
-/// what the socket buffers hold.
+/// Like [`close`], for output that cannot be requested again. A slow client may need minutes to
+/// read what the socket buffers hold.
 pub async fn close_session(socket: Socket) {
     close_within(socket, STALL_LIMIT).await;
 }

@@ -1,8 +1,8 @@
 //! `exec` and `attach`: maps a session's streams to WebSocket channels.
 //!
 //! Most clients can end their input only by closing the WebSocket. So after a close, a command gets
-//! all input, then EOF, and runs to its end. If the connection breaks instead, the command is killed.
-//! containerd does the same.
+//! all input, then EOF, and runs to its end. If the connection breaks instead, the command is
+//! killed. containerd does the same.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -291,12 +291,11 @@ async fn listen(
                 let Some(stdin) = &mut input else { continue };
                 // In chunks, so that a slow reader of one large message does not count as stalled.
                 for chunk in bytes.chunks(CHUNK) {
+                    let stall = stalled(|ping| client.send_message(ping));
                     let written = tokio::select! {
-                                            written = stdin.write_all(chunk) => written,
-                                            () = stalled(|ping| client.send_message(ping)) => {
-                     return Err(Departure::Disconnected);
-                    }
-                                        };
+                        written = stdin.write_all(chunk) => written,
+                        () = stall => return Err(Departure::Disconnected),
+                    };
                     if written.is_err() {
                         input = None;
                         break;
@@ -316,8 +315,8 @@ async fn listen(
 
 /// Pings the client while its input is not being read, and returns when it has disconnected.
 ///
-/// The first ping is late on purpose. If the client has closed its socket, the ping makes its kernel
-/// drop the input that it has not sent yet.
+/// The first ping is late on purpose. If the client has closed its socket, the ping makes its
+/// kernel drop the input that it has not sent yet.
 pub(super) async fn stalled<F: Future<Output = Option<()>>>(send: impl Fn(Message) -> F) {
     tokio::time::sleep(STALL_LIMIT).await;
     while send(Message::Ping(Bytes::new())).await.is_some() {
