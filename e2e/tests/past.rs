@@ -162,7 +162,7 @@ while True:
 fn storage(machine: &Machine) -> (Running, [String; 2]) {
     fs::write(machine.path("storage.py"), STORAGE).unwrap();
     let mut python = Command::new("python3");
-    python.env("PYTHONPATH", knarr_e2e::cached("../moto"));
+    python.env("PYTHONPATH", knarr_e2e::cached("../moto")).env("AWS_EC2_METADATA_DISABLED", "true");
     let storage = Running::start("storage", python.arg(machine.path("storage.py")));
     let line = storage.line("its key", |line| line.starts_with("key "));
     let mut words = line.split(' ').skip(1).map(str::to_owned);

@@ -46,6 +46,9 @@ DAMAGES OR OTHER LIABILITY, WHETHER IN AN ACTION OF CONTRACT, TORT OR OTHERWISE,
 OF OR IN CONNECTION WITH THE SOFTWARE OR THE USE OR OTHER DEALINGS IN THE SOFTWARE.
 """
 
+# From the LICENSE files of repositories whose crates have neither that file nor authors.
+COPYRIGHT_HOLDERS = {"https://github.com/Nugine/simd": ["2021 Nugine"]}
+
 PREAMBLE = """\
 Third-party software in knarr {version} for linux/{arch}
 
@@ -188,7 +191,8 @@ def standard_license(package: dict[str, Any], expression: str, directory: Path) 
         return [read(ROOT / "LICENSE")]
     sources = "\n".join(read(path) for path in directory.glob("src/**/*.rs"))
     notices = sorted(set(re.findall(r"(?m)^[/* ]+(Copyright .*)", sources)))
-    notices = notices or [f"Copyright (c) {author}" for author in package["authors"]]
+    holders = package["authors"] or COPYRIGHT_HOLDERS.get(package["repository"], [])
+    notices = notices or [f"Copyright (c) {holder}" for holder in holders]
     if "MIT" not in choices or not notices:
         raise Error(f"crate {package['name']} has no licence file; extend standard_license")
     return ["\n".join([*notices, "", MIT])]

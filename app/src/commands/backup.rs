@@ -223,7 +223,7 @@ fn upload<T>(
         return Err(io::ErrorKind::AlreadyExists.into());
     }
 
-    let mut upload = object.write()?;
+    let mut upload = object.write(0)?;
     let id = upload.id().to_owned();
     let written = process::clean_up_on_signal(move || spare.iter().for_each(|it| it.abort(&id)))
         .and_then(|()| write(&mut upload))

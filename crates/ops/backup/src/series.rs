@@ -3,6 +3,7 @@
 //! A backup's name holds its time, and appears only once it is complete. The destination is
 //! therefore the only state, and a file with another name is never deleted.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::{fs, io};
@@ -12,7 +13,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 use crate::Error;
-use crate::s3::Object;
+use crate::s3::{Credentials, Object};
 
 const SUFFIX: &str = "%Y%m%dT%H%M%SZ.knarr";
 
@@ -22,19 +23,28 @@ pub struct Series {
     /// The part of a backup's location before its timestamp.
     stem: String,
     endpoint: Option<String>,
+    credentials: fn() -> Result<Credentials, Error>,
 }
 
 impl Series {
     /// `destination` is a directory or `s3://BUCKET[/FOLDER]`; `endpoint` overrides AWS's.
     pub fn new(destination: &str, name: &str, endpoint: Option<String>) -> Self {
-        Self { stem: format!("{}/{name}-", destination.trim_end_matches('/')), endpoint }
+        let stem = format!("{}/{name}-", destination.trim_end_matches('/'));
+        Self { stem, endpoint, credentials: Credentials::from_environment }
     }
 
     /// Adds a store's cluster ID to the name. A new, empty cluster on the same host must not prune
     /// the backups of the one that was lost.
     #[must_use]
     pub fn of_cluster(self, id: u64) -> Self {
-        Self { stem: format!("{}{id:016x}-", self.stem), endpoint: self.endpoint }
+        Self { stem: format!("{}{id:016x}-", self.stem), ..self }
+    }
+
+    /// The backups of the control plane that stand in for failed ones with volumes. They are a
+    /// series of their own, so that they never displace the last copies of the volumes.
+    #[must_use]
+    pub fn fallback(&self) -> Self {
+        Self { stem: format!("{}control-plane-", self.stem), ..self.clone() }
     }
 
     /// The path or URL of the backup of a time.
@@ -43,27 +53,25 @@ impl Series {
     }
 
     fn object(&self, url: &str) -> Result<Option<Object>, Error> {
-        Object::from_url(url, self.endpoint.as_deref())
+        Object::with_credentials(url, self.endpoint.as_deref(), self.credentials)
     }
 
-    /// The times of the existing backups, oldest first.
-    pub fn list(&self) -> Result<Vec<Timestamp>, Error> {
+    /// The times of the existing backups.
+    pub fn list(&self) -> Result<BTreeSet<Timestamp>, Error> {
         let suffixes = match self.object(&self.stem)? {
             Some(object) => object.suffixes()?,
             None => self.local_suffixes()?,
         };
-        let mut times: Vec<_> = suffixes.iter().filter_map(|suffix| time(suffix)).collect();
-        times.sort();
-        Ok(times)
+        Ok(suffixes.iter().filter_map(|suffix| time(suffix)).collect())
     }
 
     fn dir(&self) -> &Path {
         Path::new(&self.stem).parent().unwrap_or(Path::new("."))
     }
 
-    fn local_suffixes(&self) -> io::Result<Vec<String>> {
+    fn local_suffixes(&self) -> io::Result<BTreeSet<String>> {
         let entries = match fs::read_dir(self.dir()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
             entries => entries?.collect::<io::Result<Vec<_>>>()?,
         };
         let prefix = self.stem.rsplit('/').next().unwrap_or_default();
@@ -72,11 +80,11 @@ impl Series {
     }
 
     /// Adds a backup. `write` creates the file or object that it is given.
-    pub fn add(
+    pub fn add<T>(
         &self,
         time: Timestamp,
-        write: impl FnOnce(&str) -> io::Result<()>,
-    ) -> io::Result<()> {
+        write: impl FnOnce(&str) -> io::Result<T>,
+    ) -> io::Result<T> {
         if self.stem.starts_with("s3://") {
             return write(&self.location(time));
         }
@@ -84,27 +92,43 @@ impl Series {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(self.dir())?;
         let partial = format!("{}partial", self.stem);
         // Left by a server that was stopped during a backup.
-        match fs::remove_file(&partial) {
+        let written = match fs::remove_file(&partial) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => write(&partial)?,
-        }
+        };
 
         fs::rename(partial, self.location(time))?;
-        fs::File::open(self.dir())?.sync_all()
+        fs::File::open(self.dir())?.sync_all()?;
+        Ok(written)
     }
 
-    /// Deletes the oldest backups beyond `retention`. `latest` stays even if the clock went back.
+    /// Deletes the oldest backups beyond `retention`, and the [fallback](Self::fallback) backups
+    /// that are older than all that remain. `latest` stays even if the clock went back.
     pub fn prune(&self, latest: Timestamp, retention: usize) -> Result<(), Error> {
         let mut others = self.list()?;
         others.retain(|time| time.as_second() != latest.as_second());
-        for time in others.iter().rev().skip(retention.saturating_sub(1)) {
-            let location = self.location(*time);
-            match self.object(&location)? {
-                Some(object) => object.delete()?,
-                None => fs::remove_file(location)?,
-            }
+        let others = Vec::from_iter(others);
+        let excess = others.len().saturating_sub(retention.saturating_sub(1));
+        let (expired, kept) = others.split_at(excess);
+        self.delete_all(expired)?;
+
+        let oldest = kept.first().map_or(latest, |time| latest.min(*time));
+        let fallback = self.fallback();
+        fallback.delete_all(fallback.list()?.range(..oldest))
+    }
+
+    /// Returns the first error. One locked backup must not make the later ones pile up.
+    fn delete_all<'a>(&self, times: impl IntoIterator<Item = &'a Timestamp>) -> Result<(), Error> {
+        let outcomes: Vec<_> = times.into_iter().map(|time| self.delete(*time)).collect();
+        outcomes.into_iter().collect()
+    }
+
+    fn delete(&self, time: Timestamp) -> Result<(), Error> {
+        let location = self.location(time);
+        match self.object(&location)? {
+            Some(object) => Ok(object.delete()?),
+            None => Ok(fs::remove_file(location)?),
         }
-        Ok(())
     }
 }
 
@@ -117,6 +141,65 @@ fn time(suffix: &str) -> Option<Timestamp> {
 #[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
     use super::*;
+    use crate::s3::test_server::{TestServer, credentials};
+
+    fn at(second: i64) -> Timestamp {
+        Timestamp::from_second(second).unwrap()
+    }
+
+    fn seconds(series: &Series) -> Vec<i64> {
+        series.list().unwrap().into_iter().map(Timestamp::as_second).collect()
+    }
+
+    /// A series in S3 with backups at these seconds.
+    fn in_s3(server: &TestServer, seconds: &[i64]) -> Series {
+        let endpoint = Some(server.url.clone());
+        let series = Series { credentials, ..Series::new("s3://bucket/folder", "a", endpoint) };
+        let upload = |url: &str| series.object(url).unwrap().unwrap().write(0)?.finish();
+        seconds.iter().for_each(|second| series.add(at(*second), upload).unwrap());
+        series
+    }
+
+    #[test]
+    fn retention_counts_each_backup_of_a_listing_once() {
+        for faults in ["empty-token", "empty-token page-size=2"] {
+            let server = TestServer::start(faults);
+            let series = in_s3(&server, &[1, 2, 3, 4, 5, 6, 7]);
+            series.prune(at(7), 5).unwrap();
+            assert_eq!(seconds(&series), [3, 4, 5, 6, 7], "{faults}");
+        }
+    }
+
+    #[test]
+    fn failed_listing_deletes_nothing_and_failed_deletion_does_not_stop_the_others() {
+        let server = TestServer::start("deny-list deny-delete");
+        let series = in_s3(&server, &[1, 2, 3, 4]);
+        series.prune(at(4), 1).unwrap_err();
+        assert_eq!(seconds(&series), [1, 2, 3, 4]);
+
+        series.prune(at(4), 1).unwrap_err();
+        assert_eq!(seconds(&series), [1, 4]);
+    }
+
+    #[test]
+    fn fallback_backups_displace_no_others_and_expire_with_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let series = Series::new(dir.path().to_str().unwrap(), "a", None);
+        let fallback = series.fallback();
+        let back_up = |series: &Series, second| {
+            series.add(at(second), |path| fs::write(path, "")).unwrap();
+            series.prune(at(second), 2).unwrap();
+        };
+
+        back_up(&series, 10);
+        [20, 30, 40].into_iter().for_each(|second| back_up(&fallback, second));
+        assert_eq!([seconds(&series), seconds(&fallback)], [vec![10], vec![30, 40]]);
+
+        back_up(&series, 40);
+        assert_eq!(seconds(&fallback), [30, 40]);
+        back_up(&series, 50);
+        assert_eq!([seconds(&series), seconds(&fallback)], [vec![40, 50], vec![40]]);
+    }
 
     #[test]
     fn only_complete_backups_of_the_series_count_and_are_pruned() {
@@ -125,27 +208,46 @@ mod tests {
         let foreign = ["a-b-19700101T000001Z.knarr", "a-notes.knarr", "a-19700101T000001Z.knarr~"];
         foreign.iter().for_each(|name| fs::write(dir.path().join(name), "").unwrap());
 
-        let at = |second| Timestamp::from_second(second).unwrap();
         for second in [20, 30, 40, 10] {
             series.add(at(second), |path| fs::write(path, "")).unwrap();
         }
-        let interrupted = |path: &str| fs::write(path, "").and(Err(io::Error::other("full")));
+        let interrupted = |path: &str| fs::write(path, "").and::<()>(Err(io::Error::other("full")));
         series.add(at(50), interrupted).unwrap_err();
 
         series.prune(at(10), 2).unwrap();
-        assert_eq!(series.list().unwrap(), [at(10), at(40)]);
+        assert_eq!(seconds(&series), [10, 40]);
         assert!(dir.path().join("a-19700101T000040Z.knarr").exists());
         assert!(foreign.iter().all(|name| dir.path().join(name).exists()));
+    }
+
+    #[test]
+    fn missing_directory_has_no_backups_and_an_unreadable_one_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("backups");
+        let series = Series::new(path.to_str().unwrap(), "a", None);
+        assert!(series.list().unwrap().is_empty());
+
+        fs::write(&path, "not a directory").unwrap();
+        series.list().unwrap_err();
+    }
+
+    #[test]
+    fn leftover_that_cannot_be_removed_never_becomes_a_backup() {
+        let dir = tempfile::tempdir().unwrap();
+        let series = Series::new(dir.path().to_str().unwrap(), "a", None);
+        fs::create_dir(dir.path().join("a-partial")).unwrap();
+
+        series.add(at(10), |_| Ok(())).unwrap_err();
+        assert!(series.list().unwrap().is_empty());
     }
 
     #[test]
     fn another_cluster_on_the_same_host_has_its_own_series() {
         let dir = tempfile::tempdir().unwrap();
         let of = |id| Series::new(dir.path().to_str().unwrap(), "a", None).of_cluster(id);
-        let at = |second| Timestamp::from_second(second).unwrap();
         of(1).add(at(10), |path| fs::write(path, "")).unwrap();
         of(2).add(at(20), |path| fs::write(path, "")).unwrap();
         of(2).prune(at(20), 1).unwrap();
-        assert_eq!(of(1).list().unwrap(), [at(10)]);
+        assert_eq!(seconds(&of(1)), [10]);
     }
 }

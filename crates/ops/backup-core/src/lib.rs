@@ -1,0 +1,16 @@
+//! The decisions of backups, without IO.
+//!
+//! [`parts`], [`listing`] and [`xml`] serve the S3 client. [`timetable`] times scheduled backups,
+//! and [`warnings`] records the files that a backup lacks or may have torn.
+
+#![no_std]
+
+extern crate alloc;
+#[cfg(test)]
+extern crate std;
+
+pub mod listing;
+pub mod parts;
+pub mod timetable;
+pub mod warnings;
+pub mod xml;

@@ -1,0 +1,144 @@
+//! The files that a backup lacks or may have torn, as its manifest records them.
+
+use alloc::borrow::ToOwned as _;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Serialize};
+
+/// How many paths are recorded for each volume and reason. The others are only counted.
+const MAX_RECORDED: usize = 100;
+/// How many of them are printed.
+const MAX_PRINTED: usize = 10;
+
+/// Why a file is not in a backup as it is on the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Reason {
+    /// It was written to or replaced during the backup.
+    Changed,
+    /// It was deleted or renamed during the backup.
+    Vanished,
+    /// It was created after its directory had been listed.
+    New,
+    /// It is a mount point, has too long a path, or is unreadable.
+    Skipped,
+    /// It is a socket, a FIFO or a device, and so holds no data.
+    Special,
+    /// A reason of a later release.
+    #[serde(other)]
+    Unknown,
+}
+
+impl Reason {
+    /// The reasons that this release records, with their values in the label of a metric.
+    pub const LABELS: [(Self, &str); 5] = [
+        (Self::Changed, "changed"),
+        (Self::Vanished, "vanished"),
+        (Self::New, "new"),
+        (Self::Skipped, "skipped"),
+        (Self::Special, "special"),
+    ];
+
+    fn description(self) -> &'static str {
+        match self {
+            Self::Changed => "files changed during the backup, and may be inconsistent",
+            Self::Vanished => "files vanished during the backup, and may be missing from it",
+            Self::New => "files were created during the backup, and are missing from it",
+            Self::Skipped => {
+                "mount points, overlong paths or unreadable files are missing from the backup"
+            }
+            Self::Special => "sockets, FIFOs or devices are missing from the backup",
+            Self::Unknown => "files may be missing from the backup or inconsistent",
+        }
+    }
+}
+
+/// The files of one volume, or of the control plane, that have the same reason.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+struct Group {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    volume: Option<String>,
+    reason: Reason,
+    count: u64,
+    paths: Vec<String>,
+}
+
+/// The warnings of a backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(transparent)]
+pub struct Warnings(Vec<Group>);
+
+impl Warnings {
+    /// Records a file. `volume` is `None` for a file of the control plane.
+    pub fn add(&mut self, volume: Option<&str>, reason: Reason, path: &str) {
+        let is_match = |group: &Group| group.volume.as_deref() == volume && group.reason == reason;
+        let index = self.0.iter().rposition(is_match).unwrap_or_else(|| {
+            let volume = volume.map(str::to_owned);
+            self.0.push(Group { volume, reason, count: 0, paths: Vec::new() });
+            self.0.len() - 1
+        });
+
+        let group = &mut self.0[index];
+        group.count += 1;
+        if group.paths.len() < MAX_RECORDED {
+            group.paths.push(path.to_owned());
+        }
+    }
+
+    /// The number of files with a reason.
+    pub fn count(&self, reason: Reason) -> u64 {
+        self.count_where(|it| it == reason)
+    }
+
+    fn count_where(&self, is_counted: impl Fn(Reason) -> bool) -> u64 {
+        let groups = self.0.iter().filter(|group| is_counted(group.reason));
+        groups.fold(0, |sum, group| sum.saturating_add(group.count))
+    }
+
+    /// A clause for the summary of a backup; `None` if no data is in doubt.
+    pub fn summary(&self) -> Option<String> {
+        let count = self.count_where(|reason| reason != Reason::Special);
+        (count > 0).then(|| format!("WARNING: files that may be missing or inconsistent: {count}"))
+    }
+
+    /// A paragraph for each volume and reason, with the first paths.
+    pub fn paragraphs(&self) -> impl Iterator<Item = String> {
+        self.0.iter().map(|Group { volume, reason, count, paths }| {
+            // Containers choose these names, so they must not reach a terminal unescaped.
+            let paths = paths.iter().take(MAX_PRINTED).map(|path| format!("\n  {path:?}"));
+            let volume = volume.as_ref().map(|name| format!("volume {}: ", name.escape_debug()));
+            let heading = volume.unwrap_or_default() + reason.description();
+            format!("{heading} ({count}):{}", paths.collect::<String>())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_volume_does_not_hide_another_and_its_record_is_bounded() {
+        let mut warnings = Warnings::default();
+        (0..1000).for_each(|_| warnings.add(Some("a"), Reason::Changed, "/a/log"));
+        warnings.add(Some("b"), Reason::Changed, "/b/\u{1b}");
+
+        assert_eq!(warnings.count(Reason::Changed), 1001);
+        assert_eq!(warnings.0[0].paths.len(), MAX_RECORDED);
+        let paragraphs: Vec<_> = warnings.paragraphs().collect();
+        assert_eq!(paragraphs[0].lines().count(), 1 + MAX_PRINTED);
+        assert!(paragraphs[1].starts_with("volume b: ") && paragraphs[1].ends_with(r#"\u{1b}""#));
+    }
+
+    #[test]
+    fn socket_puts_no_data_in_doubt() {
+        let mut warnings = Warnings::default();
+        warnings.add(Some("a"), Reason::Special, "/a/mysql.sock");
+        assert_eq!(warnings.summary(), None);
+
+        warnings.add(None, Reason::Skipped, "/etc/keys");
+        assert!(warnings.summary().unwrap().ends_with(": 1"));
+    }
+}
