@@ -13,9 +13,11 @@ use knarr_backup::format::{CONFIGURATION, FILES, HISTORY, KEPT, Manifest, STATE,
 use knarr_backup::history;
 use knarr_backup::in_place::effect;
 use knarr_backup::s3::Object;
-use knarr_backup::volumes::{self, Warnings};
+use knarr_backup::volumes;
+use knarr_backup::warnings::{Reason, Warnings};
 use knarr_config::backup::{EncryptFlags, S3Flags};
 use knarr_os::clock::now;
+use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
 use knarr_process::{process, version_skew};
 use knarr_store::mvcc::KeyRange;
@@ -23,7 +25,7 @@ use knarr_store::{EtcdSnapshot, Past};
 
 use crate::commands::images::progress::Bar;
 
-/// How many files are named in each warning.
+/// How many PersistentVolumes are named in a warning.
 const MAX_NAMED: usize = 10;
 
 /// Flags of `knarr backup`.
@@ -50,6 +52,9 @@ pub(crate) struct BackupFlags {
     /// Back up only the local volumes, as on a node without a control plane.
     #[arg(long, conflicts_with = "history")]
     volumes_only: bool,
+    /// Print the manifest's warnings as JSON instead of a summary, for the server's schedule.
+    #[arg(long, hide = true)]
+    print_warnings: bool,
     #[command(flatten)]
     encryption: EncryptFlags,
     #[command(flatten)]
@@ -88,20 +93,41 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
     };
     let is_stdout = flags.file == Path::new("-");
     let written = match flags.s3.object(&flags.file)? {
-        Some(object) => upload(object, flags.s3.object(&flags.file)?, write_archive),
+        Some(object) => {
+            let spare = flags.s3.object(&flags.file)?;
+            let size = expected_size(flags, &volumes);
+            size.and_then(|size| upload(object, spare, size, write_archive))
+        }
         None if is_stdout => write_archive(&mut BufWriter::new(io::stdout().lock())),
         None => create(&flags.file, write_archive),
     };
-    let warnings = written.map_err(|error| Fatal(format!("failed to write {name}: {error}")))?;
+    let saved = written.map_err(|error| Fatal(format!("failed to write {name}: {error}")))?;
 
-    if flags.volumes || flags.volumes_only {
-        warn_of_volumes(past.as_ref(), &volumes, &warnings)?;
+    if !saved.volumes.is_empty() {
+        eprintln!(
+            "Volumes were copied file by file, not as a snapshot: a volume is consistent only if \
+             nothing wrote to it meanwhile."
+        );
+    }
+    saved.warnings.paragraphs().for_each(|paragraph| eprintln!("knarr: {paragraph}"));
+    if let Some(past) = past.as_ref().filter(|_| flags.volumes) {
+        warn_of_missing_volumes(past, &saved.volumes)?;
     }
 
-    if !is_stdout {
-        println!("{name}: {}", summarize(flags, past.as_ref(), volumes.len(), is_encrypted));
+    if is_stdout {
+        return Ok(());
+    }
+    match flags.print_warnings {
+        true => println!("{}", serde_json::json!(saved.warnings)),
+        false => println!("{name}: {}", summarize(flags, past.as_ref(), &saved, is_encrypted)),
     }
     Ok(())
+}
+
+/// The outcome of writing a backup.
+struct Saved {
+    volumes: Vec<Volume>,
+    warnings: Warnings,
 }
 
 /// Opens the store to back up. A backup of an empty one would displace good backups.
@@ -120,14 +146,14 @@ fn open_store(data: &Path) -> Result<Past, Fatal> {
 fn summarize(
     flags: &BackupFlags,
     past: Option<&Past>,
-    volumes: usize,
+    saved: &Saved,
     is_encrypted: bool,
 ) -> String {
     let mut summary = Vec::new();
     if let Some(past) = past {
         summary.push(format!("revision {}, keys, token and configuration", past.newest().0));
     }
-    summary.push(match volumes {
+    summary.push(match saved.volumes.len() {
         0 => "no volumes".to_owned(),
         count => format!("local volumes: {count}"),
     });
@@ -136,6 +162,7 @@ fn summarize(
         (false, true) => "not encrypted".to_owned(),
         (false, false) => "not encrypted: it gives full access to the cluster".to_owned(),
     });
+    summary.extend(saved.warnings.summary());
     summary.join("; ")
 }
 
@@ -158,33 +185,14 @@ fn find_volumes(flags: &BackupFlags) -> Result<Vec<Volume>, Fatal> {
     }
 }
 
-/// Warns that the volume copies are not point-in-time snapshots, and lists changed and missing
-/// data.
-fn warn_of_volumes(
-    past: Option<&Past>,
-    saved: &[Volume],
-    warnings: &Warnings,
-) -> Result<(), Fatal> {
-    if !saved.is_empty() {
-        eprintln!(
-            "Volumes were copied file by file, not as a snapshot: a volume is consistent only if \
-             nothing wrote to it meanwhile."
-        );
-    }
+/// The size of the volumes. The control plane fits into the margin of the smallest part size.
+fn expected_size(flags: &BackupFlags, volumes: &[Volume]) -> io::Result<u64> {
+    let mut sizes = volumes.iter().map(|volume| volumes::size(volume, &flags.root_dir));
+    sizes.try_fold(0_u64, |sum, size| Ok(sum.saturating_add(size?)))
+}
 
-    let warn = |what: &str, lines: Vec<String>| {
-        if !lines.is_empty() {
-            let named = lines[..lines.len().min(MAX_NAMED)].join("\n  ");
-            eprintln!("knarr: {what} ({}):\n  {named}", lines.len());
-        }
-    };
-
-    let changed = warnings.changed.iter().map(|path| format!("{path:?}"));
-    warn("files changed while they were read, and may be inconsistent", changed.collect());
-    let skipped = warnings.skipped.iter().map(|(path, reason)| format!("{path:?}: {reason}"));
-    warn("files are missing from the backup", skipped.collect());
-
-    let Some(past) = past else { return Ok(()) };
+/// Lists the PersistentVolumes whose data is not in the backup.
+fn warn_of_missing_volumes(past: &Past, saved: &[Volume]) -> Result<(), Fatal> {
     let objects = past.state(&KeyRange::prefix("/registry/persistentvolumes/"), past.newest())?;
     let mut missing = Vec::new();
     for kv in &objects.kvs {
@@ -198,7 +206,14 @@ fn warn_of_volumes(
             None => name.into_owned(),
         });
     }
-    warn("the data of PersistentVolumes is missing from the backup", missing);
+
+    if !missing.is_empty() {
+        eprintln!(
+            "knarr: the data of PersistentVolumes is missing from the backup ({}):\n  {}",
+            missing.len(),
+            missing[..missing.len().min(MAX_NAMED)].join("\n  ")
+        );
+    }
     Ok(())
 }
 
@@ -217,13 +232,14 @@ fn create<T>(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<T>) -
 fn upload<T>(
     object: Object,
     spare: Option<Object>,
+    expected_size: u64,
     write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
 ) -> io::Result<T> {
     if object.exists()? {
         return Err(io::ErrorKind::AlreadyExists.into());
     }
 
-    let mut upload = object.write(0)?;
+    let mut upload = object.write(expected_size)?;
     let id = upload.id().to_owned();
     let written = process::clean_up_on_signal(move || spare.iter().for_each(|it| it.abort(&id)))
         .and_then(|()| write(&mut upload))
@@ -240,13 +256,13 @@ fn write(
     past: Option<&Past>,
     volumes: &[Volume],
     out: &mut dyn Write,
-) -> io::Result<Warnings> {
+) -> io::Result<Saved> {
     let mut writer = Writer::new(out, now().as_second().unsigned_abs());
     let mut manifest = Manifest::default();
     let mut warnings = Warnings::default();
 
     if let Some(past) = past {
-        add_control_plane(&mut writer, flags, past)?;
+        add_control_plane(&mut writer, flags, past, &mut warnings)?;
         manifest.revision = past.newest().0;
         manifest.marks = past.marks().iter().map(|it| (it.revision.0, it.wall_ms)).collect();
         if flags.history {
@@ -255,16 +271,32 @@ fn write(
                 runs.map(|run| (run.first.0, run.last.0, run.author.to_string())).collect();
         }
     }
-    volumes.iter().try_for_each(|volume| volumes::save(&mut writer, volume, &mut warnings))?;
+
+    for volume in volumes {
+        if volumes::save(&mut writer, volume, &flags.root_dir, &mut warnings)? {
+            manifest.volumes.push(volume.clone());
+        }
+    }
+    if !manifest.volumes.is_empty() {
+        let state = NodePaths::new(&flags.root_dir).state;
+        manifest.node_name = knarr_node_identity::stored_name(&state);
+    }
 
     let version = version_skew::last_version(&flags.data_dir)?.unwrap_or_default();
     manifest.kubernetes = version.release().to_owned();
-    manifest.volumes = volumes.to_vec();
+    manifest.warnings = Some(warnings.clone());
+
+    let saved = Saved { volumes: manifest.volumes.clone(), warnings };
     writer.finish(manifest)?;
-    Ok(warnings)
+    Ok(saved)
 }
 
-fn add_control_plane(writer: &mut Writer<'_>, flags: &BackupFlags, past: &Past) -> io::Result<()> {
+fn add_control_plane(
+    writer: &mut Writer<'_>,
+    flags: &BackupFlags,
+    past: &Past,
+    warnings: &mut Warnings,
+) -> io::Result<()> {
     let data = &flags.data_dir;
     let snapshot = match flags.history {
         true => past.etcd_snapshot_with_history(),
@@ -272,11 +304,15 @@ fn add_control_plane(writer: &mut Writer<'_>, flags: &BackupFlags, past: &Past) 
     };
     writer.add(STATE, snapshot.size(), SnapshotReader(snapshot, Bytes::new()))?;
 
-    KEPT.iter().try_for_each(|name| add_all(writer, &data.join(name), name))?;
-    for path in CONFIGURATION {
-        add_all(writer, Path::new(path), path.trim_start_matches('/'))?;
+    let kept = KEPT.map(|name| (data.join(name), name));
+    let configuration = CONFIGURATION.map(|path| (path.into(), path.trim_start_matches('/')));
+    for (path, name) in kept.into_iter().chain(configuration) {
+        // A server need not have each of these.
+        if path.try_exists()? {
+            add_all(writer, &path, name, warnings)?;
+        }
     }
-    version_skew::files(data)?.iter().try_for_each(|file| add_named(writer, file))?;
+    version_skew::files(data)?.iter().try_for_each(|file| add_named(writer, file, warnings))?;
 
     if !flags.history {
         return Ok(());
@@ -291,26 +327,41 @@ fn add_control_plane(writer: &mut Writer<'_>, flags: &BackupFlags, past: &Past) 
 }
 
 /// Adds a file that a flag names. If it is unreadable, warns and continues.
-fn add_named(writer: &mut Writer<'_>, file: &Path) -> io::Result<()> {
-    let lacks = |error| eprintln!("knarr: {} is missing from the backup: {error}", file.display());
-    let Ok(text) = fs::read(file).map_err(lacks) else { return Ok(()) };
+fn add_named(writer: &mut Writer<'_>, file: &Path, warnings: &mut Warnings) -> io::Result<()> {
+    let text = match fs::read(file) {
+        Ok(text) => text,
+        Err(error) => {
+            eprintln!("knarr: {} is missing from the backup: {error}", file.display());
+            warnings.add(None, Reason::Skipped, &file.to_string_lossy());
+            return Ok(());
+        }
+    };
+
     let parts = file.components().filter(|part| matches!(part, Component::Normal(_)));
     let name = Path::new(FILES).join(parts.collect::<PathBuf>());
     writer.add(&name.to_string_lossy(), text.len() as u64, &text[..])
 }
 
-/// Adds a file or a directory tree; skips paths that do not exist.
-fn add_all(writer: &mut Writer<'_>, path: &Path, name: &str) -> io::Result<()> {
+/// Adds a file or a directory tree.
+fn add_all(
+    writer: &mut Writer<'_>,
+    path: &Path,
+    name: &str,
+    warnings: &mut Warnings,
+) -> io::Result<()> {
     if path.is_dir() {
         let mut entries: Vec<_> = fs::read_dir(path)?.collect::<io::Result<_>>()?;
         entries.sort_by_key(fs::DirEntry::file_name);
         return entries.iter().try_for_each(|entry| {
             let below = format!("{name}/{}", entry.file_name().to_string_lossy());
-            add_all(writer, &entry.path(), &below)
+            add_all(writer, &entry.path(), &below, warnings)
         });
     }
     match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            warnings.add(None, Reason::Vanished, &path.to_string_lossy());
+            Ok(())
+        }
         text => text.and_then(|text| writer.add(name, text.len() as u64, &text[..])),
     }
 }

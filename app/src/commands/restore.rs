@@ -12,20 +12,25 @@ use knarr_backup::format::{self, Content, FILES, KEPT, STATE, Volume};
 use knarr_backup::history::Selection;
 use knarr_backup::in_place::effect::Effect;
 use knarr_backup::in_place::{self, PREVIEW};
+use knarr_backup::warnings::Warnings;
 use knarr_backup::{history, volumes};
 use knarr_components::recovery;
 use knarr_config::backup::{DecryptFlags, S3Flags};
 use knarr_import::new_store::{self, NewStoreFlags};
 use knarr_membership::socket::{Request, ask};
+use knarr_os::paths::NodePaths;
+use knarr_process::address::host_name;
 use knarr_process::confirm::{ConfirmFlags, Unattended};
 use knarr_process::fatal::Fatal;
-use knarr_store::mvcc::{AuthorRun, Item, Mark, Revision};
+use knarr_store::mvcc::{AuthorRun, Item, KeyRange, Mark, Revision};
 use knarr_store::{HashCheck, Past, read_etcd_snapshot};
 
 use crate::commands::images::progress::Bar;
 
 /// The command name recorded in the marker of an incomplete data directory.
 const COMMAND: &str = "restore";
+/// How many Nodes are named in a warning.
+const MAX_NAMED: usize = 10;
 
 /// Flags of `knarr restore`.
 #[derive(Clone, Debug, Args)]
@@ -91,6 +96,7 @@ pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
     };
 
     let mut backup = Backup::read(flags, file)?;
+    backup.print_warnings();
     if flags.volumes_only {
         return backup.restore_only_volumes();
     }
@@ -110,12 +116,13 @@ pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
     if flags.check {
         println!(
             "{} is intact: {} files, state at revision {}, history from revision {}; local \
-             volumes: {}",
+             volumes: {}{}",
             file.display(),
             backup.content.entries.len() + 1,
             past.newest().0,
             past.oldest().0,
-            backup.content.manifest.volumes.len()
+            backup.content.manifest.volumes.len(),
+            backup.warning_summary("; ")
         );
         return Ok(());
     }
@@ -159,6 +166,49 @@ impl<'a> Backup<'a> {
         Ok(Self { flags, file, keys, content, missing })
     }
 
+    /// Lists the files that the backup lacks or may have torn.
+    fn print_warnings(&self) {
+        let manifest = &self.content.manifest;
+        match &manifest.warnings {
+            Some(warnings) => warnings.paragraphs().for_each(|text| eprintln!("knarr: {text}")),
+            None if manifest.volumes.is_empty() => {}
+            None => eprintln!(
+                "knarr: this backup is from an earlier release, which did not record whether \
+                 files in its volumes changed meanwhile"
+            ),
+        }
+    }
+
+    /// The number of those files after a separator, or nothing.
+    fn warning_summary(&self, separator: &str) -> String {
+        let summary = self.content.manifest.warnings.as_ref().and_then(Warnings::summary);
+        summary.map(|summary| format!("{separator}{summary}")).unwrap_or_default()
+    }
+
+    /// A line after a line break, if this machine would register as a new Node and so leave the
+    /// backup's Pods and volumes without theirs. `nodes` are those in the backup's state.
+    fn node_name_warning(&self, nodes: &[String]) -> String {
+        let owner = self.content.manifest.node_name.as_ref().filter(|_| !self.missing.is_empty());
+        let expected = owner.map_or(nodes, std::slice::from_ref);
+        let state = NodePaths::new(&self.flags.root_dir).state;
+        let own = knarr_node_identity::stored_name(&state).unwrap_or_else(host_name);
+
+        let remedy = match expected {
+            [] => return String::new(),
+            _ if expected.contains(&own) => return String::new(),
+            [name] => format!("--node-name {}", name.escape_debug()),
+            _ => {
+                let names = &expected[..expected.len().min(MAX_NAMED)];
+                format!("--node-name and the node that this machine replaces, such as {names:?}")
+            }
+        };
+        format!(
+            "\nWARNING: unless its node name is configured, this machine is the node {own}, but \
+             the backup's Pods and volumes belong to another. To take them over, start knarr with \
+             {remedy}"
+        )
+    }
+
     /// The items of its state, with times and authors; `None` if it holds only volumes.
     fn items(&mut self) -> Result<Option<Vec<Item>>, Fatal> {
         let Some(state) = self.content.entries.remove(STATE) else { return Ok(None) };
@@ -192,11 +242,12 @@ impl<'a> Backup<'a> {
             true => "Leaves the control plane as it is.".to_owned(),
             false => format!("{name} holds no control plane."),
         };
-        let effect = scope + &self.volumes_effect();
+        let effect = scope + &self.volumes_effect() + &self.node_name_warning(&[]);
         if flags.check {
             println!(
-                "{name} is intact: only local volumes: {}",
-                self.content.manifest.volumes.len()
+                "{name} is intact: only local volumes: {}{}",
+                self.content.manifest.volumes.len(),
+                self.warning_summary("; ")
             );
         } else if flags.at.is_some() || flags.in_place {
             return Err(Fatal(format!("{name} holds only volumes: leave out --at and --in-place")));
@@ -214,7 +265,7 @@ impl<'a> Backup<'a> {
         if self.flags.at.is_some() && !self.missing.is_empty() {
             lines += "\nVolumes have their contents from the time of the backup, not from --at.";
         }
-        lines
+        lines + &self.warning_summary("\n")
     }
 
     fn volume_effect(&self, volume: &Volume) -> String {
@@ -263,12 +314,17 @@ impl<'a> Backup<'a> {
         let Selection { mut items, description } = selection;
         let existing = leftovers_of_interrupted_restore(data)?;
 
+        let nodes = node_names(&items).map_err(|error| failed(self.file, error))?;
         new_store::advance(&mut items);
         let mut files = self.new_files(&existing);
         let names: Vec<_> = files.iter().map(|path| path.display().to_string()).collect();
         let store = new_store::effect(&items, data)?;
-        let effect =
-            format!("{description}{store}\nCreates {}.{}", names.join(", "), self.volumes_effect());
+        let effect = format!(
+            "{description}{store}\nCreates {}.{}{}",
+            names.join(", "),
+            self.volumes_effect(),
+            self.node_name_warning(&nodes)
+        );
         if !self.flags.confirm.confirm(&effect, Unattended::Proceed)? {
             return Ok(());
         }
@@ -303,6 +359,15 @@ impl<'a> Backup<'a> {
         paths.retain(|path| !path.exists() || replaced.contains(path));
         paths
     }
+}
+
+/// The names of the Nodes in a state. Only keys are read, since values may be encrypted.
+fn node_names(items: &[Item]) -> Result<Vec<String>, Box<dyn std::error::Error>> {
+    const PREFIX: &str = "/registry/minions/";
+
+    let past = Past::restored(items.iter().cloned(), [])?;
+    let nodes = past.state(&KeyRange::prefix(PREFIX), past.newest())?.kvs;
+    Ok(nodes.iter().map(|kv| String::from_utf8_lossy(&kv.key[PREFIX.len()..]).into()).collect())
 }
 
 /// The files that a restore would overwrite. Fails unless an interrupted restore left them.

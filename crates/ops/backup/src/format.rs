@@ -20,6 +20,7 @@ use std::path::{Component, Path, PathBuf};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use knarr_backup_core::warnings::Warnings;
 use knarr_gostd_core::hex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -69,6 +70,12 @@ pub struct Manifest {
     /// One SHA-256 over the paths and contents of all entries in `volumes/`.
     #[serde(skip_serializing_if = "Option::is_none")]
     volumes_sum: Option<String>,
+    /// The name of the machine's node, in a backup with volumes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_name: Option<String>,
+    /// The files that are missing or may be torn. Releases up to 0.4.0 neither write nor read them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warnings: Option<Warnings>,
 }
 
 /// A local volume in a backup.
@@ -297,6 +304,13 @@ mod tests {
         assert_eq!((content.manifest.revision, content.manifest.marks), (7, vec![(1, 2)]));
         assert_eq!(content.history, [("hist-1".to_owned(), b"x".to_vec())]);
         assert_eq!(content.entries.len(), 1);
+    }
+
+    #[test]
+    fn warning_of_a_later_release_is_still_a_warning() {
+        let warning = json!({"reason": "future", "count": 2, "paths": [], "detail": 1});
+        let content = read(&by_hand(&[], &json!({"warnings": [warning]}))[..]).unwrap();
+        assert!(content.manifest.warnings.unwrap().summary().unwrap().ends_with(": 2"));
     }
 
     #[test]

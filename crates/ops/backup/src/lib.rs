@@ -15,3 +15,4 @@ pub mod series;
 pub mod volumes;
 
 pub use error::Error;
+pub use knarr_backup_core::{timetable, warnings};

@@ -3,16 +3,21 @@
 //! Containers may change a volume while it is read. So the kernel resolves every path beneath the
 //! volume without following links or entering mounts, and a file is opened for reading only after
 //! its descriptor is known to be a regular file.
+//!
+//! After a volume has been copied, each of its files is looked at again. If none has changed,
+//! vanished or appeared, the copy is the volume's state at one instant.
 
-use std::collections::BTreeMap;
-use std::ffi::OsStr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use knarr_backup_core::warnings::{Reason, Warnings};
 use knarr_os::paths::NodePaths;
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, ResolveFlags};
 use rustix::io::Errno;
@@ -41,9 +46,7 @@ pub fn find(root: &Path) -> io::Result<Vec<Volume>> {
         for entry in entries {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            // The kubelet marks a volume while it clones or removes it.
-            let is_partial = entry.path().with_file_name(format!(".incomplete-{name}")).exists();
-            if name.starts_with("pvc-") && !is_partial {
+            if name.starts_with("pvc-") && !is_partial(&entry.path()) {
                 volumes.push(Volume {
                     name,
                     further_node: further_node.clone(),
@@ -52,16 +55,94 @@ pub fn find(root: &Path) -> io::Result<Vec<Volume>> {
             }
         }
     }
+
+    volumes.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(volumes)
 }
 
-/// Files that were not saved exactly.
-#[derive(Debug, Default)]
-pub struct Warnings {
-    /// Files that were written to while they were read.
-    pub changed: Vec<PathBuf>,
-    /// What was left out, and why.
-    pub skipped: Vec<(PathBuf, &'static str)>,
+/// Whether the kubelet is cloning or removing the volume of an entry in `volumes`.
+fn is_partial(entry: &Path) -> bool {
+    let name = entry.file_name().unwrap_or_default().to_string_lossy();
+    entry.with_file_name(format!(".incomplete-{name}")).exists()
+}
+
+/// Opens a volume's directory; `None` if the volume was deleted after [`find`].
+fn open_volume(volume: &Volume, root: &Path) -> io::Result<Option<File>> {
+    match File::open(&volume.path) {
+        Ok(top) => return Ok(Some(top)),
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => return Err(with_path(&volume.path, &error)),
+    }
+
+    // The kubelet removes the data, then the link to it, and then the marker.
+    let entry = entry(volume, root);
+    if is_partial(&entry) || !entry.is_symlink() {
+        return Ok(None);
+    }
+    Err(io::Error::other(format!(
+        "{:?} is missing: mount its disk, or remove its link in the node's volume directory",
+        volume.path
+    )))
+}
+
+/// What a path in a volume leads to.
+enum Lookup {
+    /// A descriptor with `O_PATH`.
+    Found(File),
+    /// It was deleted, or a directory above it was replaced.
+    Missing,
+    /// A mount point, or too long a path.
+    Excluded,
+}
+
+fn look_up(top: &File, path: &Path) -> io::Result<Lookup> {
+    if path.as_os_str().len() > MAX_PATH {
+        return Ok(Lookup::Excluded);
+    }
+
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let limits = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+    match rustix::fs::openat2(top, path, flags, Mode::empty(), limits) {
+        Ok(handle) => Ok(Lookup::Found(handle.into())),
+        Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(Lookup::Missing),
+        Err(Errno::XDEV) => Ok(Lookup::Excluded),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The path by which an `O_PATH` descriptor is opened for reading.
+fn proc_path(handle: &File) -> String {
+    format!("/proc/self/fd/{}", handle.as_raw_fd())
+}
+
+/// The paths of the entries in the directory at `path`.
+fn children(handle: &File, path: &Path) -> io::Result<Vec<PathBuf>> {
+    fs::read_dir(proc_path(handle))?.map(|entry| Ok(path.join(entry?.file_name()))).collect()
+}
+
+/// About how many bytes a volume takes in a backup, before compression.
+pub fn size(volume: &Volume, root: &Path) -> io::Result<u64> {
+    /// Up to three blocks of tar for an entry's header, long name and padding.
+    const OVERHEAD: u64 = 1536;
+
+    let Some(top) = open_volume(volume, root)? else { return Ok(0) };
+    let mut pending = vec![PathBuf::from(".")];
+    let mut linked = BTreeSet::new();
+    let mut size = 0_u64;
+
+    while let Some(path) = pending.pop() {
+        let failed = |error| with_path(&below(&volume.path, &path), &error);
+        let Lookup::Found(handle) = look_up(&top, &path).map_err(failed)? else { continue };
+        let metadata = handle.metadata().map_err(failed)?;
+
+        size = size.saturating_add(OVERHEAD);
+        if metadata.is_dir() {
+            pending.extend(children(&handle, &path).map_err(failed)?);
+        } else if metadata.nlink() == 1 || linked.insert(metadata.ino()) {
+            size = size.saturating_add(metadata.len());
+        }
+    }
+    Ok(size)
 }
 
 struct Saver<'a, 'b> {
@@ -72,25 +153,57 @@ struct Saver<'a, 'b> {
     pending: Vec<PathBuf>,
     /// The archive paths of hard-linked files, by inode number and change time.
     links: BTreeMap<(u64, i64, i64), PathBuf>,
+    /// The [`fingerprint`] of each path before it was read; `None` if it has a warning already.
+    /// The keys are strings because those compare much faster than paths.
+    seen: BTreeMap<OsString, Option<u64>>,
     warnings: &'a mut Warnings,
 }
 
-/// Adds a volume. Files that are deleted meanwhile are left out.
-pub fn save(writer: &mut Writer<'_>, volume: &Volume, warnings: &mut Warnings) -> io::Result<()> {
-    let top = File::open(&volume.path).map_err(|error| match error.kind() {
-        ErrorKind::NotFound => io::Error::other(format!(
-            "{:?} is missing: mount its disk, or remove its link in the node's volume directory",
-            volume.path
-        )),
-        _ => with_path(&volume.path, &error),
-    })?;
+/// Adds a volume of the node below `root`. Returns false if the volume has been deleted.
+pub fn save(
+    writer: &mut Writer<'_>,
+    volume: &Volume,
+    root: &Path,
+    warnings: &mut Warnings,
+) -> io::Result<bool> {
+    let Some(top) = open_volume(volume, root)? else {
+        warn(warnings, volume, Reason::Vanished, Path::new("."));
+        return Ok(false);
+    };
+    let failed = |path: &Path, error| with_path(&below(&volume.path, path), &error);
 
     let pending = vec![PathBuf::from(".")];
-    let mut saver = Saver { writer, volume, top, pending, links: BTreeMap::new(), warnings };
+    let (links, seen) = Default::default();
+    let mut saver = Saver { writer, volume, top, pending, links, seen, warnings };
     while let Some(path) = saver.pending.pop() {
-        saver.add(&path).map_err(|error| with_path(&below(&volume.path, &path), &error))?;
+        let fingerprint = saver.add(&path).map_err(|error| failed(&path, error))?;
+        saver.seen.insert(path.into(), fingerprint);
     }
-    Ok(())
+
+    for (path, saved) in &saver.seen {
+        let Some(saved) = *saved else { continue };
+        let path = Path::new(path);
+        for (reason, path) in saver.changes(path, saved).map_err(|error| failed(path, error))? {
+            warn(saver.warnings, volume, reason, &path);
+        }
+    }
+    Ok(true)
+}
+
+fn warn(warnings: &mut Warnings, volume: &Volume, reason: Reason, path: &Path) {
+    warnings.add(Some(&volume.name), reason, &below(&volume.path, path).to_string_lossy());
+}
+
+/// Differs after a file was written to or replaced. A directory's times are left out: its entries
+/// are compared instead, so a temporary file that came and went does not count.
+fn fingerprint(metadata: &Metadata) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (metadata.ino(), metadata.mode(), metadata.uid(), metadata.gid()).hash(&mut hasher);
+    if !metadata.is_dir() {
+        // Unlike the modification time, a program cannot set the change time back.
+        (metadata.len(), metadata.ctime(), metadata.ctime_nsec()).hash(&mut hasher);
+    }
+    hasher.finish()
 }
 
 fn with_path(path: &Path, error: &io::Error) -> io::Error {
@@ -103,29 +216,38 @@ fn below(dir: &Path, path: &Path) -> PathBuf {
 }
 
 impl Saver<'_, '_> {
-    fn add(&mut self, path: &Path) -> io::Result<()> {
-        let Some(handle) = self.open(path)? else { return Ok(()) };
-        let metadata = handle.metadata()?;
+    /// Archives a path, and returns its fingerprint; `None` if it is left out with a warning.
+    fn add(&mut self, path: &Path) -> io::Result<Option<u64>> {
+        let reason = match look_up(&self.top, path)? {
+            Lookup::Found(handle) => {
+                let metadata = handle.metadata()?;
+                if metadata.is_dir() || metadata.is_symlink() || metadata.is_file() {
+                    self.add_entry(path, &handle, &metadata)?;
+                    return Ok(Some(fingerprint(&metadata)));
+                }
+                Reason::Special
+            }
+            Lookup::Missing => Reason::Vanished,
+            Lookup::Excluded => Reason::Skipped,
+        };
 
-        let mut header = header_without_content(&metadata);
+        warn(self.warnings, self.volume, reason, path);
+        Ok(None)
+    }
 
+    fn add_entry(&mut self, path: &Path, handle: &File, metadata: &Metadata) -> io::Result<()> {
+        let mut header = header_without_content(metadata);
         let name = below(&Path::new(VOLUMES).join(&self.volume.name), path);
-        let reopened = format!("/proc/self/fd/{}", handle.as_raw_fd());
         let inode = (metadata.ino(), metadata.ctime(), metadata.ctime_nsec());
 
         if metadata.is_dir() {
-            for entry in fs::read_dir(reopened)? {
-                self.pending.push(path.join(entry?.file_name()));
-            }
+            self.pending.extend(children(handle, path)?);
             header.set_entry_type(EntryType::Directory);
             self.writer.add_to_volume(header, &name, io::empty())
         } else if metadata.is_symlink() {
-            let target = rustix::fs::readlinkat(&handle, "", Vec::new())?;
+            let target = rustix::fs::readlinkat(handle, "", Vec::new())?;
             header.set_entry_type(EntryType::Symlink);
             self.writer.add_link(header, &name, Path::new(OsStr::from_bytes(target.as_bytes())))
-        } else if !metadata.is_file() {
-            self.skip(path, "a socket, FIFO or device");
-            Ok(())
         } else if let Some(first) = self.links.get(&inode) {
             header.set_entry_type(EntryType::Link);
             self.writer.add_link(header, &name, first)
@@ -134,52 +256,34 @@ impl Saver<'_, '_> {
                 self.links.insert(inode, name.clone());
             }
 
-            self.add_file_content(header, &name, path, &File::open(reopened)?, &metadata)
+            // The size is already in the header, even if the file shrinks.
+            header.set_size(metadata.len());
+            let content = File::open(proc_path(handle))?.chain(io::repeat(0));
+            self.writer.add_to_volume(header, &name, content.take(metadata.len()))
         }
     }
 
-    /// Archives the file at `path` as `name`, and warns if it changes meanwhile.
-    fn add_file_content(
-        &mut self,
-        mut header: Header,
-        name: &Path,
-        path: &Path,
-        file: &File,
-        metadata: &Metadata,
-    ) -> io::Result<()> {
-        // The size is already in the header, even if the file shrinks.
-        header.set_size(metadata.len());
-        let content = file.chain(io::repeat(0)).take(metadata.len());
-        self.writer.add_to_volume(header, name, content)?;
+    /// What has happened to a path, or in it, since it was saved with the fingerprint `saved`.
+    fn changes(&self, path: &Path, saved: u64) -> io::Result<Vec<(Reason, PathBuf)>> {
+        let Lookup::Found(handle) = look_up(&self.top, path)? else {
+            return Ok(vec![(Reason::Vanished, path.to_owned())]);
+        };
+        let metadata = handle.metadata()?;
 
-        let version = |it: &Metadata| (it.len(), it.mtime(), it.mtime_nsec());
-        if version(&file.metadata()?) != version(metadata) {
-            self.warnings.changed.push(below(&self.volume.path, path));
-        }
-        Ok(())
-    }
-
-    /// Opens a path with `O_PATH`; `None` if it is skipped.
-    fn open(&mut self, path: &Path) -> io::Result<Option<File>> {
-        if path.as_os_str().len() > MAX_PATH {
-            self.skip(path, "its path is too long");
-            return Ok(None);
+        let mut changes = Vec::new();
+        if metadata.nlink() == 0 {
+            // The volume's own directory stays open after its removal.
+            changes.push((Reason::Vanished, path.to_owned()));
+        } else if fingerprint(&metadata) != saved {
+            changes.push((Reason::Changed, path.to_owned()));
         }
 
-        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let limits = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-        match rustix::fs::openat2(&self.top, path, flags, Mode::empty(), limits) {
-            Ok(handle) => return Ok(Some(handle.into())),
-            // It was deleted, or a directory above it was replaced.
-            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
-            Err(Errno::XDEV) => self.skip(path, "a mount point"),
-            Err(error) => return Err(error.into()),
+        if metadata.is_dir() {
+            let entries = children(&handle, path)?.into_iter();
+            let unseen = entries.filter(|entry| !self.seen.contains_key(entry.as_os_str()));
+            changes.extend(unseen.map(|entry| (Reason::New, entry)));
         }
-        Ok(None)
-    }
-
-    fn skip(&mut self, path: &Path, why: &'static str) {
-        self.warnings.skipped.push((below(&self.volume.path, path), why));
+        Ok(changes)
     }
 }
 
@@ -195,10 +299,15 @@ fn header_without_content(metadata: &Metadata) -> Header {
 
 /// Where a volume belongs below a root.
 pub fn destination(volume: &Volume, root: &Path) -> PathBuf {
+    directory(entry(volume, root))
+}
+
+/// A volume's entry in its node's `volumes`.
+fn entry(volume: &Volume, root: &Path) -> PathBuf {
     let main_node = NodePaths::new(root);
     let child_node =
         volume.further_node.as_ref().map(|name| NodePaths::new(&main_node.nodes.join(name)));
-    directory(child_node.unwrap_or(main_node).state.join(VOLUMES).join(&volume.name))
+    child_node.unwrap_or(main_node).state.join(VOLUMES).join(&volume.name)
 }
 
 /// The directory for an entry in `volumes`, which is a link if the volume is on another disk.
@@ -278,15 +387,151 @@ mod tests {
     use super::*;
     use crate::format::Manifest;
 
+    fn write_backup(root: &Path, volumes: Vec<Volume>, out: &mut dyn io::Write) -> Warnings {
+        let mut warnings = Warnings::default();
+        let mut manifest = Manifest::default();
+        let mut writer = Writer::new(out, 0);
+        manifest.volumes = volumes;
+        manifest.volumes.retain(|it| save(&mut writer, it, root, &mut warnings).unwrap());
+        writer.finish(manifest).unwrap();
+        warnings
+    }
+
     fn backup(root: &Path) -> (Vec<u8>, Warnings) {
         let mut file = Vec::new();
-        let mut flaws = Warnings::default();
-        let mut manifest = Manifest::default();
-        let mut writer = Writer::new(&mut file, 0);
-        manifest.volumes = find(root).unwrap();
-        manifest.volumes.iter().for_each(|it| save(&mut writer, it, &mut flaws).unwrap());
-        writer.finish(manifest).unwrap();
-        (file, flaws)
+        let warnings = write_backup(root, find(root).unwrap(), &mut file);
+        (file, warnings)
+    }
+
+    /// The reason and file name of each warning, sorted.
+    fn listed(warnings: &Warnings) -> Vec<String> {
+        let mut lines = Vec::new();
+        for group in serde_json::to_value(warnings).unwrap().as_array().unwrap() {
+            for path in group["paths"].as_array().unwrap() {
+                let name = path.as_str().unwrap().rsplit('/').next().unwrap();
+                lines.push(format!("{} {name}", group["reason"].as_str().unwrap()));
+            }
+        }
+        lines.sort();
+        lines
+    }
+
+    /// A destination that runs a function once it has got `after` bytes.
+    struct Interrupting<F> {
+        after: usize,
+        interrupt: Option<F>,
+    }
+
+    impl<F: FnOnce()> io::Write for Interrupting<F> {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.after = self.after.saturating_sub(bytes.len());
+            if let Some(interrupt) = self.interrupt.take_if(|_| self.after == 0) {
+                interrupt();
+            }
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    /// The warnings of a backup of the files `a`, `b` and `dir/c`, if `change` runs in the middle
+    /// of the file at a position in the archive.
+    fn warnings_after(position: usize, change: impl FnOnce(&Path)) -> Vec<String> {
+        const SIZE: usize = 1 << 20;
+        let root = tempfile::tempdir().unwrap();
+        let volume = root.path().join("var/lib/knarr/volumes/pvc-a");
+        fs::create_dir_all(volume.join("dir")).unwrap();
+        let mut noise = Vec::new();
+        File::open("/dev/urandom").unwrap().take(SIZE as u64).read_to_end(&mut noise).unwrap();
+        ["a", "b", "dir/c"].iter().for_each(|it| fs::write(volume.join(it), &noise).unwrap());
+
+        let after = position * SIZE + SIZE / 2;
+        let mut out = Interrupting { after, interrupt: Some(|| change(&volume)) };
+        listed(&write_backup(root.path(), find(root.path()).unwrap(), &mut out))
+    }
+
+    #[test]
+    fn file_that_vanishes_or_appears_is_reported_before_during_and_after_its_copy() {
+        for position in 0..3 {
+            let renamed = |dir: &Path| fs::rename(dir.join("a"), dir.join("z")).unwrap();
+            assert_eq!(warnings_after(position, renamed), ["new z", "vanished a"]);
+
+            let odd_name =
+                |dir: &Path| fs::create_dir(dir.join(OsStr::from_bytes(b"\xff"))).unwrap();
+            assert_eq!(warnings_after(position, odd_name), ["new \u{fffd}"]);
+
+            let removed = warnings_after(position, |dir| fs::remove_dir_all(dir).unwrap());
+            let expected = ["vanished a", "vanished b", "vanished dir", "vanished pvc-a"];
+            assert!(expected.iter().all(|it| removed.contains(&it.to_string())), "{removed:?}");
+        }
+    }
+
+    #[test]
+    fn file_that_changes_during_or_after_its_copy_is_reported() {
+        let change_all = |dir: &Path| {
+            File::options().write(true).open(dir.join("a")).unwrap().set_len(1).unwrap();
+            fs::copy(dir.join("b"), dir.join("b.new")).unwrap();
+            fs::rename(dir.join("b.new"), dir.join("b")).unwrap();
+
+            // Overwrites in place and hides it. The change time advances only with the timer tick.
+            let mut file = File::options().write(true).open(dir.join("dir/c")).unwrap();
+            let before = file.metadata().unwrap();
+            io::Write::write_all(&mut file, b"rows").unwrap();
+            file.set_modified(before.modified().unwrap()).unwrap();
+            while file.metadata().unwrap().ctime_nsec() == before.ctime_nsec() {
+                file.set_modified(before.modified().unwrap()).unwrap();
+            }
+        };
+
+        assert_eq!(warnings_after(2, change_all), ["changed a", "changed b", "changed c"]);
+        // Files that are read only afterwards are saved as they are.
+        assert_eq!(warnings_after(0, change_all).len(), 1);
+    }
+
+    #[test]
+    fn temporary_file_that_comes_and_goes_is_not_reported() {
+        let touch = |dir: &Path| {
+            fs::write(dir.join("lock"), "").unwrap();
+            fs::remove_file(dir.join("lock")).unwrap();
+        };
+        assert_eq!(warnings_after(1, touch), [""; 0]);
+    }
+
+    #[test]
+    fn volume_that_is_deleted_before_its_copy_is_left_out_with_a_warning() {
+        let root = tempfile::tempdir().unwrap();
+        let [volumes, disk] = ["var/lib/knarr/volumes", "disk"].map(|it| root.path().join(it));
+        ["pvc-a", "pvc-b"].iter().for_each(|it| fs::create_dir_all(volumes.join(it)).unwrap());
+        for name in ["pvc-c", "pvc-d"] {
+            fs::create_dir_all(disk.join(name)).unwrap();
+            symlink(disk.join(name), volumes.join(name)).unwrap();
+        }
+        let found = find(root.path()).unwrap();
+
+        // The removal of `pvc-d` is still in progress.
+        fs::remove_dir(volumes.join("pvc-b")).unwrap();
+        fs::remove_dir_all(&disk).unwrap();
+        fs::remove_file(volumes.join("pvc-c")).unwrap();
+        fs::write(volumes.join(".incomplete-pvc-d"), "").unwrap();
+
+        let mut file = Vec::new();
+        let warnings = write_backup(root.path(), found.clone(), &mut file);
+        assert_eq!(listed(&warnings), ["vanished pvc-b", "vanished pvc-c", "vanished pvc-d"]);
+        assert_eq!(format::read(&file[..]).unwrap().manifest.volumes, found[..1]);
+    }
+
+    #[test]
+    fn size_counts_holes_and_each_hard_linked_file_once_and_follows_no_link() {
+        let root = tempfile::tempdir().unwrap();
+        let volume = root.path().join("var/lib/knarr/volumes/pvc-a");
+        fs::create_dir_all(volume.join("dir")).unwrap();
+        File::create(volume.join("dir/sparse")).unwrap().set_len(3 << 30).unwrap();
+        fs::hard_link(volume.join("dir/sparse"), volume.join("again")).unwrap();
+        symlink("dir", volume.join("link")).unwrap();
+
+        assert_eq!(size(&find(root.path()).unwrap()[0], root.path()).unwrap() >> 20, 3072);
     }
 
     #[test]
@@ -309,8 +554,8 @@ mod tests {
         rustix::fs::mknodat(CWD, from.join("fifo"), rustix::fs::FileType::Fifo, Mode::RUSR, 0)
             .unwrap();
 
-        let (file, flaws) = backup(old.path());
-        assert_eq!(flaws.skipped, [(from.join("fifo"), "a socket, FIFO or device")]);
+        let (file, warnings) = backup(old.path());
+        assert_eq!(listed(&warnings), ["special fifo"]);
         let content = format::read(&file[..]).unwrap();
         restore(&file[..], &content, &content.manifest.volumes, new.path()).unwrap();
         assert_eq!(fs::read_to_string(to.join("again")).unwrap(), "rows");
@@ -339,7 +584,8 @@ mod tests {
         fs::remove_dir_all(&linked).unwrap();
         let missing = &find(root.path()).unwrap()[0];
         let mut sink = Vec::new();
-        let saved = save(&mut Writer::new(&mut sink, 0), missing, &mut Warnings::default());
+        let mut writer = Writer::new(&mut sink, 0);
+        let saved = save(&mut writer, missing, root.path(), &mut Warnings::default());
         assert!(saved.unwrap_err().to_string().contains("mount its disk"));
 
         restore(&file[..], &content, &content.manifest.volumes, root.path()).unwrap();
