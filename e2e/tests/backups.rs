@@ -1,7 +1,9 @@
 //! Encrypted backups, volumes in backups, and restores.
 
 use std::fs;
-use std::process::Command;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;
@@ -42,6 +44,99 @@ fn server(machine: &Machine, flags: &str) -> Running {
         machine.start(&format!("server @data @kubeconfig --bind-address 127.0.0.1 {flags}"));
     server.line("Ready", |line| line.starts_with("Ready"));
     server
+}
+
+/// Creates the directory of a local volume.
+pub fn volume(machine: &Machine, name: &str) -> PathBuf {
+    let directory = machine.path("root/var/lib/knarr/volumes").join(name);
+    fs::create_dir_all(&directory).unwrap();
+    directory
+}
+
+/// Bytes that do not compress.
+pub fn noise(size: usize) -> Vec<u8> {
+    let mut bytes = vec![0; size];
+    fs::File::open("/dev/urandom").unwrap().read_exact(&mut bytes).unwrap();
+    bytes
+}
+
+/// Backs up the volumes to `slow.knarr`, and runs `change` after the first MiB. Returns the
+/// backup's standard error.
+fn back_up_during(machine: &Machine, change: impl FnOnce()) -> String {
+    let mut command = machine.command("backup --volumes-only - @root");
+    let mut backup = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut file = vec![0; 1 << 20];
+    backup.stdout.as_mut().unwrap().read_exact(&mut file).unwrap();
+
+    change();
+    let output = backup.wait_with_output().unwrap();
+    let errors = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{errors}");
+    fs::write(machine.path("slow.knarr"), [file, output.stdout].concat()).unwrap();
+    errors
+}
+
+#[test]
+fn files_that_change_during_a_backup_are_named_by_backup_check_and_restore() {
+    alone(|machine| {
+        let directory = volume(machine, "pvc-a");
+        fs::write(directory.join("1.base"), noise(3 << 20)).unwrap();
+        fs::write(directory.join("log"), noise(3 << 20)).unwrap();
+
+        machine.knarr("backup --volumes-only @quiet.knarr @root").success();
+        let quiet = machine.knarr("restore --check @quiet.knarr");
+        assert!(quiet.err.is_empty() && !quiet.out.contains("WARNING"), "{quiet}");
+
+        // As Redis rewrites its log.
+        let errors = back_up_during(machine, || {
+            fs::write(directory.join("2.base"), "new").unwrap();
+            fs::remove_file(directory.join("1.base")).unwrap();
+        });
+        let names_both = |text: &str| text.contains("1.base") && text.contains("2.base");
+        assert!(names_both(&errors), "{errors}");
+
+        fs::remove_dir_all(&directory).unwrap();
+        for command in ["restore --check", "restore"] {
+            let outcome = machine.knarr(&format!("{command} @slow.knarr @root"));
+            assert!(names_both(&outcome.err), "{outcome}");
+            assert!(outcome.to_string().contains("missing or inconsistent: 2"), "{outcome}");
+            outcome.success();
+        }
+        assert!(directory.join("log").exists());
+    });
+}
+
+#[test]
+fn volume_that_is_deleted_during_a_backup_is_left_out() {
+    alone(|machine| {
+        let directories = ["pvc-a", "pvc-b"].map(|name| volume(machine, name));
+        directories.iter().for_each(|it| fs::write(it.join("rows"), noise(3 << 20)).unwrap());
+
+        let errors = back_up_during(machine, || {
+            directories.iter().for_each(|it| fs::remove_dir_all(it).unwrap());
+        });
+        assert!(errors.contains("volume pvc-b: files vanished"), "{errors}");
+        let check = machine.knarr("restore --check @slow.knarr").success();
+        assert!(check.contains("only local volumes: 1; WARNING"), "{check}");
+    });
+}
+
+#[test]
+fn restore_on_another_host_names_the_flag_for_the_node() {
+    alone(|machine| {
+        let _up = machine.up();
+        volume(machine, "pvc-a");
+        machine.knarr("backup @plain.knarr @data").success();
+        machine.knarr("backup --volumes-only @volumes.knarr @root").success();
+
+        for file in ["@plain.knarr", "@volumes.knarr"] {
+            let restore = format!("restore {file} --dry-run --data-dir @new");
+            let effect = machine.knarr(&format!("{restore} --root-dir @other")).success();
+            assert!(effect.contains("--node-name node-1"), "{effect}");
+            let effect = machine.knarr(&format!("{restore} @root")).success();
+            assert!(!effect.contains("--node-name"), "{effect}");
+        }
+    });
 }
 
 #[test]
@@ -86,23 +181,60 @@ fn encrypted_backup_restores_cluster_and_volumes_on_an_empty_host() {
     });
 }
 
+fn start_with_scheduled_volumes(machine: &Machine) -> Running {
+    let mut command = machine.command(&format!("{UP} --backup-dir @backups --backup-volumes"));
+    Running::start("up", command.arg("--backup-schedule=@every 24h"))
+}
+
+fn only_file(directory: &Path) -> PathBuf {
+    let files: Vec<_> = fs::read_dir(directory).unwrap().map(|it| it.unwrap().path()).collect();
+    assert_eq!(files.len(), 1, "{files:?}");
+    files[0].clone()
+}
+
 #[test]
-fn scheduled_backup_includes_volumes() {
+fn scheduled_backup_includes_volumes_and_exports_its_warnings() {
     alone(|machine| {
-        let directory = machine.path("root/var/lib/knarr/volumes/pvc-a");
-        fs::create_dir_all(&directory).unwrap();
+        let directory = volume(machine, "pvc-a");
         fs::write(directory.join("rows"), "1").unwrap();
+        let mount_point = directory.join("mounted");
+        fs::create_dir(&mount_point).unwrap();
+        Outcome::of(Command::new("mount").args(["-t", "tmpfs", "none"]).arg(&mount_point))
+            .success();
 
-        let mut command = machine.command(&format!("{UP} --backup-dir @backups --backup-volumes"));
-        let up = Running::start("up", command.arg("--backup-schedule=@every 24h"));
-        up.line("a backup", |line| line.contains("made a scheduled backup"));
+        let up = start_with_scheduled_volumes(machine);
+        up.until_output("made a scheduled backup", 1);
+        up.line("Ready", |line| line.starts_with("Ready"));
+        let metrics = machine.kubectl("get --raw /metrics");
+        for series in [r#"{reason="skipped"} 1"#, r#"{reason="changed"} 0"#] {
+            assert!(metrics.contains(&format!("knarr_backup_last_warnings{series}\n")), "{series}");
+        }
 
-        let backup = fs::read_dir(machine.path("backups")).unwrap().next().unwrap().unwrap().path();
+        Outcome::of(Command::new("umount").arg(&mount_point)).success();
         fs::remove_dir_all(&directory).unwrap();
+        let backup = only_file(&machine.path("backups"));
         machine
             .knarr(&format!("restore --volumes-only {} @data @root", backup.display()))
             .success();
         assert!(directory.join("rows").exists());
+    });
+}
+
+#[test]
+fn control_plane_is_backed_up_while_its_volumes_fail() {
+    alone(|machine| {
+        let link = volume(machine, "pvc-a").with_file_name("pvc-b");
+        std::os::unix::fs::symlink(machine.path("unmounted/pvc-b"), link).unwrap();
+
+        let up = start_with_scheduled_volumes(machine);
+        up.until_output("backed up the control plane without its volumes", 1);
+        let backup = only_file(&machine.path("backups"));
+        let check = machine.knarr(&format!("restore --check {}", backup.display())).success();
+        assert!(check.contains("state at revision") && check.contains("volumes: 0"), "{check}");
+
+        up.line("Ready", |line| line.starts_with("Ready"));
+        let metrics = machine.kubectl("get --raw /metrics");
+        assert!(metrics.contains("knarr_backup_last_success_timestamp_seconds 0\n"));
     });
 }
 

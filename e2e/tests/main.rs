@@ -90,6 +90,7 @@ mod roles;
 mod rollout;
 mod rootless;
 mod rotation;
+mod s3;
 mod scheduling;
 mod service;
 mod services;

@@ -186,6 +186,8 @@ catalog! {
         Counter knarr_backup_failures_total "Scheduled backups that failed.";
         Gauge knarr_backup_last_success_timestamp_seconds
             "Time of the last good scheduled backup, in seconds since the Unix epoch; 0 if none.";
+        Gauge knarr_backup_last_warnings(&["reason"])
+            "Files that the last scheduled backup lacks or may have torn. Absent after a start.";
         Gauge knarr_store_archive_bytes "Disk space used by archived history.";
         Gauge knarr_store_budget_bytes "Memory budget for current versions and recent history.";
         Gauge knarr_store_history_bytes "Memory used by recent history.";

@@ -9,15 +9,16 @@ use std::{io, thread};
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use knarr_backup::timetable::{Scope, Timetable};
+use knarr_backup::warnings::{Reason, Warnings};
 use knarr_config::backup::BackupSchedule;
 use knarr_metrics::apiserver::knarr_backup_failures_total as FAILURES;
 use knarr_metrics::apiserver::knarr_backup_last_success_timestamp_seconds as LAST;
+use knarr_metrics::apiserver::knarr_backup_last_warnings as WARNINGS;
 use knarr_os::clock::now;
 use knarr_process::process;
 use tracing::{info, warn};
 
-/// The longest pause after a failure.
-const RETRY: Duration = Duration::from_mins(10);
 /// How often the schedule is checked, since the wall clock may step and the machine may sleep.
 const TICK: Duration = Duration::from_secs(1);
 
@@ -35,43 +36,64 @@ fn run(config: &BackupSchedule) {
     knarr_metrics::set(LAST, &[], last.map_or(0.0, |time| time.as_second() as f64));
 
     // The first backup, and one that was due while the server was stopped, are made at once.
-    let mut due = last.map_or(Some(now()), next_after);
-    while let Some(time) = due {
-        if now() < time {
+    let first = last.map_or(Some(now()), next_after);
+    let mut timetable = Timetable::new(configured_scope(config), first);
+    while !timetable.has_ended() {
+        let Some(scope) = timetable.poll(now(), next_after(now())) else {
             thread::sleep(TICK);
-            // The clock may have been set back meanwhile.
-            due = due.min(next_after(now()));
             continue;
-        }
+        };
 
-        let retry_at = match back_up(config, now()) {
-            Ok(()) => Timestamp::MAX,
+        match back_up(config, scope, now()) {
+            Ok(()) => timetable.handle_success(scope, next_after(now())),
             Err(error) => {
                 knarr_metrics::count(FAILURES, &[]);
-                warn!(%error, "failed to make a scheduled backup; will retry");
-                now() + RETRY
+                warn!(%error, ?scope, "failed to make a scheduled backup; will retry");
+                timetable.handle_failure(scope, now(), next_after(now()));
             }
-        };
-        due = next_after(now()).map(|next| next.min(retry_at));
+        }
     }
 
     warn!("--backup-schedule names no time in the future; no backups will be made");
 }
 
-fn back_up(config: &BackupSchedule, time: Timestamp) -> io::Result<()> {
-    config.series.add(time, |destination| run_backup_command(config, destination))?;
-    knarr_metrics::set(LAST, &[], time.as_second() as f64);
-    info!(backup = config.series.location(time), "made a scheduled backup");
+fn configured_scope(config: &BackupSchedule) -> Scope {
+    if config.volumes_root.is_some() { Scope::WithVolumes } else { Scope::ControlPlane }
+}
 
-    if let Err(error) = config.series.prune(time, config.retention) {
+fn back_up(config: &BackupSchedule, scope: Scope, time: Timestamp) -> io::Result<()> {
+    let is_fallback = scope != configured_scope(config);
+    let series = if is_fallback { config.series.fallback() } else { config.series.clone() };
+    let warnings =
+        series.add(time, |destination| run_backup_command(config, scope, destination))?;
+
+    // A fallback leaves the metrics alone, so that an alert on the age of the volumes' copy fires.
+    if is_fallback {
+        warn!(backup = series.location(time), "backed up the control plane without its volumes");
+    } else {
+        for (reason, label) in Reason::LABELS {
+            knarr_metrics::set(WARNINGS, &[label], warnings.count(reason) as f64);
+        }
+        knarr_metrics::set(LAST, &[], time.as_second() as f64);
+        info!(backup = series.location(time), "made a scheduled backup");
+    }
+
+    if let Err(error) = series.prune(time, config.retention) {
         warn!(%error, "failed to delete old backups; will retry after the next one");
     }
     Ok(())
 }
 
-fn run_backup_command(config: &BackupSchedule, destination: &str) -> io::Result<()> {
+fn run_backup_command(
+    config: &BackupSchedule,
+    scope: Scope,
+    destination: &str,
+) -> io::Result<Warnings> {
     let mut command = Command::new("/proc/self/exe");
-    command.args(["backup", "--config=/dev/null"]).args(&config.arguments);
+    command.args(["backup", "--config=/dev/null", "--print-warnings"]).args(&config.arguments);
+    if let Some(root) = config.volumes_root.as_ref().filter(|_| scope == Scope::WithVolumes) {
+        command.arg("--volumes").arg(format!("--root-dir={}", root.display()));
+    }
     process::clear_own_variables(&mut command);
     let output = command.args(["--", destination]).stdin(Stdio::null()).output()?;
 
@@ -80,5 +102,5 @@ fn run_backup_command(config: &BackupSchedule, destination: &str) -> io::Result<
         return Err(io::Error::other(format!("{}: {}", output.status, errors.trim())));
     }
     errors.lines().for_each(|line| warn!("scheduled backup: {line}"));
-    Ok(())
+    Ok(serde_json::from_slice(&output.stdout)?)
 }

@@ -101,6 +101,8 @@ pub struct BackupSchedule {
     pub retention: usize,
     /// The flags of `knarr backup`.
     pub arguments: Vec<String>,
+    /// The root of the node whose volumes are included, if they are.
+    pub volumes_root: Option<PathBuf>,
 }
 
 impl ScheduleFlags {
@@ -133,9 +135,6 @@ impl ScheduleFlags {
         let mut arguments = vec![format!("--data-dir={}", data_dir.display())];
         arguments.extend(self.backup_recipient.iter().map(|key| format!("--recipient={key}")));
         arguments.extend(endpoint.iter().map(|url| format!("--endpoint-url={url}")));
-        if self.backup_volumes {
-            arguments.extend(["--volumes".to_owned(), format!("--root-dir={}", root.display())]);
-        }
 
         let series = Series::new(&destination, server, endpoint);
         Ok(Some(BackupSchedule {
@@ -143,6 +142,7 @@ impl ScheduleFlags {
             series,
             retention: self.backup_retention.into(),
             arguments,
+            volumes_root: self.backup_volumes.then(|| root.to_owned()),
         }))
     }
 }
