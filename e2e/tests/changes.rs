@@ -144,15 +144,17 @@ fn pod_level_limits_are_enforced_and_resizable() {
         assert_eq!(memory_limit(machine, "small"), (16 << 20).to_string());
         assert_eq!(inside(machine, "main", "echo $LIMIT"), "64");
         assert_eq!(pod_limit(machine), 64);
-        // A process over the limit is OOM-killed.
-        let hold = "head -c 100000000 /dev/zero | tail > /dev/null; echo $?";
-        assert_eq!(inside(machine, "main", hold), "137");
 
         let patch = r#"{"spec":{"resources":{"limits":{"memory":"96Mi"}}}}"#;
         machine.kubectl(&format!("patch pod app --subresource=resize --patch={patch}"));
         machine.wait("pod/app", "jsonpath={.status.resources.limits.memory}=96Mi");
         assert_eq!(memory_limit(machine, "main"), (96 << 20).to_string());
         assert_eq!(pod_limit(machine), 96);
+
+        // This comes last: on cgroup v2, the OOM killer ends the whole container.
+        let mut exec = machine.kubectl_command("exec app -c main -- sh -c");
+        let killed = Outcome::of(exec.arg("head -c 200000000 /dev/zero | tail > /dev/null"));
+        assert_eq!(killed.status.code(), Some(137));
         machine.kubectl("delete pod app --timeout=60s");
     });
 }
