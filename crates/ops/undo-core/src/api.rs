@@ -53,6 +53,11 @@ pub(crate) async fn get(api: &mut impl Api, path: String) -> Result<Value, Clien
     }
 }
 
+/// Reads a collection.
+pub(crate) async fn list(api: &mut impl Api, path: String) -> Result<Value, ClientError> {
+    api.send(ApiRequest::new(Method::Get, path, None)).await
+}
+
 /// Sends a request without a body, and decodes the response.
 pub(crate) async fn call<T: DeserializeOwned>(
     api: &mut impl Api,

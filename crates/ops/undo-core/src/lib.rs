@@ -9,7 +9,7 @@
 //! - Dependents are created before their owners, and linked afterwards. So the garbage collector
 //!   sees no dangling reference, and no controller replaces a Secret or claim with an empty one.
 //! - Nothing is deleted, and no newer object is overwritten, unless the [`Options`] say so.
-//! - No write makes a controller delete an older claim, or the data of a volume.
+//! - No write makes a built-in controller delete an older claim, or the data of a volume.
 #![no_std]
 
 extern crate alloc;

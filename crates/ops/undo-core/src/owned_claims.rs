@@ -9,17 +9,16 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
-use knarr_api_core::{ApiRequest, ClientError, Method, Reason, Resource};
+use knarr_api_core::{ClientError, Reason};
 use knarr_history_core::{ObjectRef, is_terminating, uid};
 use knarr_json_core::Value;
 
-use crate::api::Api;
+use crate::api::{Api, list};
 use crate::kinds::CLAIMS;
 use crate::ownership::OWNERS;
 use crate::plan::{Action, Plan, about};
+use crate::side_effects::STATEFUL_SETS;
 use crate::volume::CLAIM_RESOURCE;
-
-const STATEFUL_SETS: Resource = Resource::new("apps/v1", "statefulsets");
 
 /// The lines about such claims.
 #[derive(Default)]
@@ -33,24 +32,18 @@ pub(crate) struct OwnedClaims {
 impl OwnedClaims {
     pub(crate) async fn read(api: &mut impl Api, plan: &Plan) -> Self {
         let mut found = Self::default();
-        let lookup = found.add(api, plan).await;
-
-        if let Err(error) = lookup {
-            let line = format!("failed to look for claims that would be deleted too: {error}");
-            // A user who may not list claims can still take back a creation.
-            let is_forbidden = error.is(Reason::Forbidden);
-            let lines = if is_forbidden { &mut found.notes } else { &mut found.problems };
-            lines.push(about(&plan.target, &line));
+        if let Err(error) = found.add(api, plan).await {
+            found.problems.push(failed_lookup(plan, &error));
         }
         found
     }
 
     async fn add(&mut self, api: &mut impl Api, plan: &Plan) -> Result<(), ClientError> {
-        let mut pruned =
-            BTreeSet::from_iter(plan.steps.iter().filter_map(|step| match &step.action {
-                Action::Delete { uid } => Some(uid.as_str()),
-                _ => None,
-            }));
+        let deletions = plan.steps.iter().filter_map(|step| match &step.action {
+            Action::Delete { uid } => Some(uid.as_str()),
+            _ => None,
+        });
+        let mut pruned = BTreeSet::from_iter(deletions);
         // The preview of a Namespace's deletion names its contents already.
         if pruned.is_empty() || plan.deletes_container() {
             return Ok(());
@@ -59,30 +52,28 @@ impl OwnedClaims {
         let target = &plan.target;
         let namespace =
             if target.resource() == "namespaces" { &target.name } else { &target.namespace };
-        let claims = list(api, CLAIM_RESOURCE.path(namespace)).await?;
+        let claims_path = CLAIM_RESOURCE.path(namespace);
+        let claims = self.list_if_allowed(api, plan, claims_path.clone()).await?;
         let mut owned = Vec::from_iter(items(&claims, "/items"));
         owned.retain(|claim| !pruned.contains(uid(claim)) && !is_terminating(claim));
-        owned.retain(|claim| items(claim, OWNERS).next().is_some());
-        if owned.is_empty() {
-            return Ok(());
-        }
 
         // An operator's object often owns its claims through a StatefulSet.
-        let sets = list(api, STATEFUL_SETS.path(namespace)).await?;
-        let collected =
-            Vec::from_iter(items(&sets, "/items").filter(|it| is_collected(it, &pruned)));
-        pruned.extend(collected.into_iter().map(uid));
+        let mut sets = Value::Null;
+        let is_set = |owner: &Value| owner["kind"] == "StatefulSet";
+        if owned.iter().any(|claim| items(claim, OWNERS).any(is_set)) {
+            sets = self.list_if_allowed(api, plan, STATEFUL_SETS.path(namespace)).await?;
+        }
+        let collected = items(&sets, "/items").filter(|set| is_collected(set, &pruned));
+        pruned.extend(Vec::from_iter(collected.map(uid)));
+
         owned.retain(|claim| is_collected(claim, &pruned));
         if owned.is_empty() {
             return Ok(());
         }
 
-        let then =
-            list(api, format!("/at/{}{}", plan.marker.revision, CLAIM_RESOURCE.path(namespace)))
-                .await?;
-        let older = BTreeSet::from_iter(items(&then, "/items").map(uid));
+        let then = list(api, format!("/at/{}{claims_path}", plan.marker.revision)).await?;
         for claim in owned {
-            let (lines, line) = if older.contains(uid(claim)) {
+            let (lines, line) = if items(&then, "/items").any(|older| is_same(older, claim)) {
                 (&mut self.problems, "--prune would delete its owner, and so this older claim")
             } else {
                 (&mut self.notes, "it was created since, and is deleted with its owner")
@@ -91,16 +82,38 @@ impl OwnedClaims {
         }
         Ok(())
     }
+
+    /// Null, with a note, if it is forbidden. Such a user can still take back a creation.
+    async fn list_if_allowed(
+        &mut self,
+        api: &mut impl Api,
+        plan: &Plan,
+        path: String,
+    ) -> Result<Value, ClientError> {
+        match list(api, path).await {
+            Err(error) if error.is(Reason::Forbidden) => {
+                self.notes.push(failed_lookup(plan, &error));
+                Ok(Value::Null)
+            }
+            answer => answer,
+        }
+    }
+}
+
+fn failed_lookup(plan: &Plan, error: &ClientError) -> String {
+    about(&plan.target, &format!("failed to look for claims that would be deleted too: {error}"))
+}
+
+/// Whether two claims have the same data. An undo gives a claim a new UID, but the same volume.
+fn is_same(older: &Value, claim: &Value) -> bool {
+    let volume = text(claim, "/spec/volumeName");
+    uid(older) == uid(claim) || (!volume.is_empty() && volume == text(older, "/spec/volumeName"))
 }
 
 /// Whether all owners of an object are among the deleted ones.
 fn is_collected(object: &Value, deleted: &BTreeSet<&str>) -> bool {
     let mut owners = items(object, OWNERS).peekable();
     owners.peek().is_some() && owners.all(|owner| deleted.contains(text(owner, "/uid")))
-}
-
-async fn list(api: &mut impl Api, path: String) -> Result<Value, ClientError> {
-    api.send(ApiRequest::new(Method::Get, path, None)).await
 }
 
 fn claim_object(claim: &Value) -> ObjectRef {

@@ -195,10 +195,18 @@ impl Plan {
 
     /// Drops the deletions if there are problems: what is not taken back may need newer objects.
     pub(crate) fn prune_only_if_complete(&mut self) {
-        if !self.problems.is_empty() {
-            let deletions = self.steps.extract_if(.., |step| step.stage == Stage::Deletion);
-            self.problems.extend(deletions.map(|step| about(&step.object, NOT_PRUNED)));
+        if self.problems.is_empty() || !self.options.prune {
+            return;
         }
+
+        let deletions = self.steps.extract_if(.., |step| step.stage == Stage::Deletion);
+        self.problems.extend(deletions.map(|step| about(&step.object, NOT_PRUNED)));
+
+        // Helm's newer records stay too, and only one revision may count as deployed.
+        self.steps.retain(|step| {
+            let is_record = step.object != self.target && kinds::is_helm_release(&step.then);
+            !is_record || !matches!(step.action, Action::Update { .. })
+        });
     }
 
     /// Whether a live object is the one of the past revision, or its recreation.

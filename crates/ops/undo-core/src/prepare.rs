@@ -10,12 +10,12 @@ use knarr_history_core::{
 };
 use knarr_pod_api_core::kept_volumes::VolumeData;
 
-use crate::api::{Api, call};
+use crate::api::{Api, StepError, call};
 use crate::marker::Marker;
 use crate::owned_claims::OwnedClaims;
 use crate::ownership::is_managed_by_undo;
 use crate::plan::{Mode, Options, Plan, about};
-use crate::{earlier_deletions, volume};
+use crate::{earlier_deletions, side_effects, volume};
 
 const UNFINISHED: &str = "its last edit is an unfinished undo; resume that with the command that \
     it printed, or choose an edit from `knarr history`";
@@ -91,6 +91,7 @@ pub async fn prepare(
         }
     };
 
+    drop_harmful_steps(api, &mut plan).await?;
     for step in plan.steps.iter().filter(|step| volume::needs_volume(step)) {
         let answer = volume::request(api, Method::Get, step, plan.marker.revision).await;
         let (lines, line) = match answer {
@@ -109,6 +110,21 @@ pub async fn prepare(
     }
     plan.prune_only_if_complete();
     Ok(plan)
+}
+
+/// Turns the steps that would delete data into problems. A check that fails for now is repeated
+/// before its step.
+async fn drop_harmful_steps(api: &mut impl Api, plan: &mut Plan) -> Result<(), UndoError> {
+    for step in core::mem::take(&mut plan.steps) {
+        match side_effects::check_step(api, &step).await {
+            Err(StepError::Permanent(why)) if step.object == plan.target => {
+                return Err(UndoError::Target(about(&step.object, &why)));
+            }
+            Err(StepError::Permanent(why)) => _ = plan.problems.insert(about(&step.object, &why)),
+            Ok(()) | Err(StepError::Transient(_)) => plan.steps.push(step),
+        }
+    }
+    Ok(())
 }
 
 async fn read_diff(api: &mut impl Api, scope: &Scope, since: &str) -> Result<Diff, UndoError> {

@@ -1,25 +1,35 @@
-//! Finds the updates after which a controller would delete the data of a volume.
+//! Finds the writes after which a built-in controller would delete the data of a volume.
 //!
 //! Each is checked for the preview, and again just before it is made. No option allows one: a user
 //! who wants that deletion can make the change with kubectl.
 
 use core::ops::Range;
 
-use knarr_api_core::ObjectKey;
 use knarr_api_core::json::{items, text};
-use knarr_history_core::{ObjectRef, is_terminating, uid};
+use knarr_api_core::{ClientError, ObjectKey, Resource};
+use knarr_history_core::{ObjectRef, controller_of, is_terminating, uid};
 use knarr_json_core::Value;
 use knarr_pod_api_core::kept_volumes::{KEPT_UNTIL, annotated_time, is_kept};
 
-use crate::api::{Api, StepError, get};
+use crate::api::{Api, StepError, get, list};
+use crate::plan::{Action, Step};
 use crate::volume::{CLAIM_RESOURCE, is_deleted_on_release};
 
+pub(crate) const STATEFUL_SETS: Resource = Resource::new("apps/v1", "statefulsets");
+const PODS: Resource = Resource::new("v1", "pods");
+const AUTOSCALERS: &str = "horizontalpodautoscalers.autoscaling";
+const SETS: &str = "statefulsets.apps";
 const VOLUMES: &str = "persistentvolumes";
+
 const RELEASES_VOLUME: &str = "that would release the volume, and delete its data";
 const RECLAIMS_VOLUME: &str =
     "its claim is deleted, so that would delete its data; undo the claim's deletion first";
 const SCALES_DOWN: &str = "that would scale it down and, with whenScaled: Delete, delete claims; \
     use `kubectl scale` if you want that";
+const AUTOSCALES: &str = "that would scale its StatefulSet down and, with whenScaled: Delete, delete \
+    claims; use `kubectl edit` if you want that";
+const ADOPTS: &str = "it would adopt Pods beyond its replicas and, with whenScaled: Delete, delete \
+    claims; undo its deletion instead, or delete those Pods first";
 
 /// Why changing an object from `live` to `desired` would delete data, by these two alone.
 pub(crate) fn of_update(object: &ObjectRef, live: &Value, desired: &Value) -> Option<&'static str> {
@@ -31,34 +41,96 @@ pub(crate) fn of_update(object: &ObjectRef, live: &Value, desired: &Value) -> Op
             let is_released = matches!(text(live, "/status/phase"), "Released" | "Failed");
             (is_released && ends_retention(live, desired)).then_some(RECLAIMS_VOLUME)
         }
-        "statefulsets.apps" => deletes_claims(live, desired).then_some(SCALES_DOWN),
+        SETS => deletes_claims(live, desired).then_some(SCALES_DOWN),
         _ => None,
     }
 }
 
-/// As [`of_update`], and reads a volume's claim: the volume's phase lags behind its deletion.
-pub(crate) async fn check_update(
+/// As [`of_update`], and reads the other objects that decide. `live` is null for a creation.
+pub(crate) async fn check(
     api: &mut impl Api,
     object: &ObjectRef,
     live: &Value,
     desired: &Value,
 ) -> Result<(), StepError> {
-    if let Some(why) = of_update(object, live, desired) {
-        return Err(StepError::Permanent(why.into()));
-    }
+    let namespace = object.namespace.as_str();
+    let refusal = match object.resource().as_str() {
+        SETS if live.is_null() => {
+            adopts_surplus_pods(api, object, desired).await?.then_some(ADOPTS)
+        }
+        AUTOSCALERS => {
+            forces_scale_down(api, namespace, live, desired).await?.then_some(AUTOSCALES)
+        }
+        _ if live.is_null() => None,
+        VOLUMES if ends_retention(live, desired) && has_lost_its_claim(api, live).await? => {
+            Some(RECLAIMS_VOLUME)
+        }
+        _ => of_update(object, live, desired),
+    };
+    refusal.map_or(Ok(()), |why| Err(StepError::Permanent(why.into())))
+}
 
-    let reference = claim_ref(live);
+/// Checks a step as it was planned, for the preview.
+pub(crate) async fn check_step(api: &mut impl Api, step: &Step) -> Result<(), StepError> {
+    match &step.action {
+        Action::Recreate { exists: false } => {
+            check(api, &step.object, &Value::Null, &step.then).await
+        }
+        Action::Update { from, to, .. } => check(api, &step.object, from, to).await,
+        Action::Recreate { exists: true } | Action::Delete { .. } => Ok(()),
+    }
+}
+
+/// Reads a volume's claim, because the volume's phase lags behind its deletion.
+async fn has_lost_its_claim(api: &mut impl Api, volume: &Value) -> Result<bool, ClientError> {
+    let reference = claim_ref(volume);
     let claim_uid = text(reference, "/uid");
-    if object.resource() != VOLUMES || claim_uid.is_empty() || !ends_retention(live, desired) {
-        return Ok(());
+    if claim_uid.is_empty() {
+        return Ok(false);
     }
 
     let key = ObjectKey::new(text(reference, "/namespace"), text(reference, "/name"));
     let claim = get(api, CLAIM_RESOURCE.object_path(&key, "")).await?;
-    if uid(&claim) != claim_uid || is_terminating(&claim) {
-        return Err(StepError::Permanent(RECLAIMS_VOLUME.into()));
+    Ok(uid(&claim) != claim_uid || is_terminating(&claim))
+}
+
+/// Whether a new StatefulSet would adopt orphaned Pods only to delete them with their claims.
+async fn adopts_surplus_pods(
+    api: &mut impl Api,
+    object: &ObjectRef,
+    set: &Value,
+) -> Result<bool, ClientError> {
+    if !deletes_when_scaled(set) {
+        return Ok(false);
     }
-    Ok(())
+
+    let pods = list(api, PODS.path(&object.namespace)).await?;
+    let orphans = items(&pods, "/items").filter(|pod| controller_of(pod).is_none());
+    let mut orphaned_ordinals = orphans.filter_map(|pod| {
+        let (name, ordinal) = text(pod, "/metadata/name").rsplit_once('-')?;
+        ordinal.parse::<i64>().ok().filter(|_| name == object.name)
+    });
+    Ok(orphaned_ordinals.any(|ordinal| !ordinals(set, "spec").contains(&ordinal)))
+}
+
+/// Whether an autoscaler's new maximum would make its StatefulSet delete claims.
+async fn forces_scale_down(
+    api: &mut impl Api,
+    namespace: &str,
+    live: &Value,
+    desired: &Value,
+) -> Result<bool, ClientError> {
+    let spec = &desired["spec"];
+    let target = &spec["scaleTargetRef"];
+    let is_changed =
+        ["maxReplicas", "scaleTargetRef"].iter().any(|it| spec[*it] != live["spec"][*it]);
+    if !is_changed || target["kind"] != "StatefulSet" {
+        return Ok(false);
+    }
+
+    let key = ObjectKey::new(namespace, text(target, "/name"));
+    let set = get(api, STATEFUL_SETS.object_path(&key, "")).await?;
+    Ok(deletes_when_scaled(&set) && spec["maxReplicas"].as_i64() < set["spec"]["replicas"].as_i64())
 }
 
 fn claim_ref(volume: &Value) -> &Value {
@@ -83,13 +155,13 @@ fn ends_retention(live: &Value, desired: &Value) -> bool {
     !is_reclaimed(live) || (is_kept(live) && (!is_kept(desired) || expires_sooner))
 }
 
+fn deletes_when_scaled(set: &Value) -> bool {
+    text(set, "/spec/persistentVolumeClaimRetentionPolicy/whenScaled") == "Delete"
+        && items(set, "/spec/volumeClaimTemplates").next().is_some()
+}
+
 /// Whether a StatefulSet would delete the claims of some of its Pods as `desired`.
 fn deletes_claims(live: &Value, desired: &Value) -> bool {
-    let deletes_when_scaled = |set: &Value| {
-        text(set, "/spec/persistentVolumeClaimRetentionPolicy/whenScaled") == "Delete"
-            && items(set, "/spec/volumeClaimTemplates").next().is_some()
-    };
-
     let mut existing = ordinals(live, "spec");
     // The policy also applies to the Pods of an earlier scale-down that have not ended yet.
     if !deletes_when_scaled(live) {

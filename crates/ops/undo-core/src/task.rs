@@ -122,6 +122,7 @@ impl<'a> Task<'a> {
     async fn create(&self, api: &mut impl Api, owners: &Owners) -> Result<Value, StepError> {
         let Step { object, then, .. } = self.step;
         let mut body = kinds::for_creation(object, then);
+        side_effects::check(api, object, &Value::Null, &body).await?;
         self.plan.marker.set(&mut body);
         owners.link(&mut body, then);
 
@@ -163,7 +164,7 @@ impl<'a> Task<'a> {
                 .check_overwrite(object, then, &live)
                 .map_err(|why| StepError::Permanent(why.into()))?;
             desired = merge(&live, &configuration(&live), &kinds::for_update(object, then, &live));
-            side_effects::check_update(api, object, &live, &desired).await?;
+            side_effects::check(api, object, &live, &desired).await?;
             self.plan.marker.set(&mut desired);
         }
         owners.link(&mut desired, then);
@@ -209,7 +210,7 @@ impl<'a> Task<'a> {
                 self.missing_owners = owners.missing;
             }
 
-            side_effects::check_update(api, &self.step.object, &live, &desired).await?;
+            side_effects::check(api, &self.step.object, &live, &desired).await?;
             let written = self.replace(api, &desired).await?;
             if desired != live && configuration(&written) == configuration(&live) {
                 return Err(StepError::Permanent(IGNORED.into()));

@@ -1,5 +1,6 @@
 //! Undos that would make a controller delete data.
 
+use knarr_api_core::{ApiRequest, Method};
 use knarr_history_core::uid;
 use knarr_json_core::{Value, json};
 use knarr_pod_api_core::kept_volumes::{FINALIZER, KEPT_UNTIL};
@@ -175,9 +176,17 @@ fn stateful_set_that_is_still_scaling_down_keeps_its_retention_policy() {
 #[test]
 fn nothing_is_pruned_if_an_object_cannot_be_brought_back() {
     let server = Server::new();
+    let [first, second] = [1, 2].map(|n| format!("{SHOP}/secrets/sh.helm.release.v1.web.v{n}"));
+    let release = |status: &str| {
+        json!({"apiVersion": "v1", "kind": "Secret", "type": "helm.sh/release.v1",
+            "metadata": {"labels": {"status": status}}})
+    };
+    server.apply(&first, release("deployed"));
     let before = server.moment();
     server.remove(&[WEB]);
     server.apply(WEB, workload("Deployment", "web:2"));
+    server.apply(&first, release("superseded"));
+    server.apply(&second, release("deployed"));
     server.apply(CLAIM, claim());
 
     let plan = server.plan(NAMESPACE, &before, PRUNE).unwrap();
@@ -186,6 +195,7 @@ fn nothing_is_pruned_if_an_object_cannot_be_brought_back() {
     assert_has(&problems, "a newer object has its name");
     assert_has(&problems, "persistentvolumeclaim/data -n shop: not deleted");
     assert!(server.get(CLAIM)["metadata"]["deletionTimestamp"].is_null());
+    assert_eq!(server.get(&first)["metadata"]["labels"]["status"], "superseded");
 }
 
 fn set_owners(server: &Server, path: &str, owners: &[&str]) {
@@ -236,4 +246,90 @@ fn newer_claim_that_goes_with_its_pruned_owner_is_named() {
     assert_has(&plan, "persistentvolumeclaim/data -n shop: it was created since, and is deleted");
     assert_eq!(server.run(&plan), "");
     assert!(server.get(SET_PATH).is_null());
+}
+
+#[test]
+fn claim_that_an_undo_restored_still_counts_as_older() {
+    let server = Server::new();
+    let mut bound = claim();
+    bound["spec"]["volumeName"] = "disk".into();
+    server.apply(CLAIM, bound.clone());
+    let before = server.moment();
+
+    server.remove(&[CLAIM]);
+    server.apply(CLAIM, bound);
+    server.apply(SET_PATH, stateful_set("Retain"));
+    set_owners(&server, CLAIM, &[SET_PATH]);
+    assert_has(server.run(&server.plan(SET, &before, PRUNE).unwrap()), "this older claim");
+    assert!(!server.get(SET_PATH).is_null());
+}
+
+#[test]
+fn older_claim_of_a_direct_owner_is_found_without_the_right_to_list_stateful_sets() {
+    let server = Server::new();
+    let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/shop";
+    let api_version = "rbac.authorization.k8s.io/v1";
+    let role = json!({"apiVersion": api_version, "kind": "Role", "rules": [
+        {"apiGroups": [""], "resources": ["*"], "verbs": ["*"]},
+        {"apiGroups": ["apps"], "resources": ["statefulsets"], "verbs": ["get", "delete"]}]});
+    let binding = json!({"apiVersion": api_version, "kind": "RoleBinding",
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "joe"},
+        "subjects": [{"kind": "User", "name": "joe"}]});
+    server.apply(&format!("{rbac}/roles/joe"), role);
+    server.apply(&format!("{rbac}/rolebindings/joe"), binding);
+
+    server.apply(CLAIM, claim());
+    let before = server.moment();
+    server.apply(SET_PATH, stateful_set("Retain"));
+    set_owners(&server, CLAIM, &[SET_PATH]);
+
+    let joe = server.as_user("joe");
+    assert_has(joe.run(&joe.plan(SET, &before, PRUNE).unwrap()), "this older claim");
+    assert!(!server.get(SET_PATH).is_null());
+}
+
+#[test]
+fn stateful_set_is_not_recreated_beside_orphans_whose_claims_it_would_delete() {
+    let server = Server::new();
+    let account = json!({"apiVersion": "v1", "kind": "ServiceAccount"});
+    server.apply(&format!("{SHOP}/serviceaccounts/default"), account);
+    let create_pod = |name: &str| {
+        let pod = json!({"metadata": {"name": name},
+            "spec": {"containers": [{"name": "main", "image": "db:1"}]}});
+        server.request(ApiRequest::new(Method::Post, format!("{SHOP}/pods"), Some(pod))).unwrap();
+    };
+    server.apply(SET_PATH, stateful_set("Delete"));
+    let before = server.moment();
+    server.remove(&[SET_PATH]);
+    ["db-0", "db-1", "other-2"].into_iter().for_each(create_pod);
+    let harmless = server.plan(SET, &before, Options::default()).unwrap();
+
+    create_pod("db-2");
+    assert_has(server.plan(SET, &before, ALL_OPTIONS).unwrap_err(), "delete claims");
+    assert_has(server.run(&harmless), "delete claims");
+    assert!(server.get(SET_PATH).is_null());
+}
+
+#[test]
+fn autoscaler_does_not_get_a_maximum_that_deletes_claims() {
+    let path = "/apis/autoscaling/v2/namespaces/shop/horizontalpodautoscalers/db";
+    let autoscaler = |maximum: u32| {
+        json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler",
+            "spec": {"maxReplicas": maximum,
+                "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db"}}})
+    };
+
+    for (when_scaled, former_maximum, is_refused) in
+        [("Delete", 1, true), ("Delete", 2, false), ("Retain", 1, false)]
+    {
+        let server = Server::new();
+        server.apply(SET_PATH, stateful_set(when_scaled));
+        server.apply(path, autoscaler(former_maximum));
+        server.apply(path, autoscaler(5));
+
+        let object = "horizontalpodautoscalers.autoscaling/shop/db";
+        let refusal = server.plan(object, &Point::LastEdit, ALL_OPTIONS).err();
+        let is_named = refusal.map(|why| why.to_string().contains("delete claims"));
+        assert_eq!(is_named, is_refused.then_some(true), "{when_scaled} {former_maximum}");
+    }
 }
