@@ -11,8 +11,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, copy_bidirectional_with_sizes};
+use tokio::time::{Sleep, sleep};
 
-use crate::STALL_LIMIT;
+use crate::{DISCARD_CHUNK, DISCARD_PAUSE, STALL_LIMIT};
 
 /// The buffer size per direction of [`splice`].
 const BUFFER: usize = 64 << 10;
@@ -28,8 +29,8 @@ pub async fn splice(
 ) -> io::Result<()> {
     let client_state = PeerState::default();
     let server_state = PeerState::default();
-    let mut client = Peer { connection: client, state: &client_state };
-    let mut server = Peer { connection: server, state: &server_state };
+    let mut client = Peer::new(client, &client_state);
+    let mut server = Peer::new(server, &server_state);
 
     tokio::select! {
         copied = copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER, BUFFER) => {
@@ -52,7 +53,7 @@ impl PeerState {
     /// Returns when the peer has disconnected, and none of its data was read for `limit`.
     pub(crate) async fn abandoned(&self, limit: Duration) -> io::Error {
         loop {
-            tokio::time::sleep(limit).await;
+            sleep(limit).await;
 
             let has_progressed = self.has_progressed.swap(false, Ordering::Relaxed);
             if !has_progressed && self.has_disconnected.load(Ordering::Relaxed) {
@@ -65,11 +66,28 @@ impl PeerState {
 
 /// A connection that never fails: after an error, writes are discarded and a read returns EOF.
 pub(crate) struct Peer<'a, C> {
-    pub(crate) connection: C,
-    pub(crate) state: &'a PeerState,
+    connection: C,
+    state: &'a PeerState,
+    /// The bytes discarded since the last pause.
+    discarded: usize,
+    pause: Option<Pin<Box<Sleep>>>,
 }
 
-impl<C: Unpin> Peer<'_, C> {
+impl<'a, C: Unpin> Peer<'a, C> {
+    pub(crate) fn new(connection: C, state: &'a PeerState) -> Self {
+        Self { connection, state, discarded: 0, pause: None }
+    }
+
+    /// Limits the rate of discarded writes, as [`crate::discard`] does.
+    fn poll_pause(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.discarded >= DISCARD_CHUNK {
+            let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(DISCARD_PAUSE)));
+            ready!(pause.as_mut().poll(cx));
+            (self.discarded, self.pause) = (0, None);
+        }
+        Poll::Ready(())
+    }
+
     /// Polls a writing operation. Its result is `discarded` if the peer has disconnected.
     fn poll_or_discard<T>(
         &mut self,
@@ -108,6 +126,10 @@ impl<C: AsyncWrite + Unpin> AsyncWrite for Peer<'_, C> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        if self.state.has_disconnected.load(Ordering::Relaxed) {
+            ready!(self.poll_pause(cx));
+            self.discarded += bytes.len();
+        }
         self.poll_or_discard(bytes.len(), |connection| connection.poll_write(cx, bytes))
     }
 
@@ -152,11 +174,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn writes_to_a_disconnected_peer_are_paced() {
+        let state = PeerState::default();
+        let mut peer = Peer::new(duplex(64).0, &state);
+
+        let began = tokio::time::Instant::now();
+        for _ in 0..5 {
+            peer.write_all(&vec![0; DISCARD_CHUNK]).await.unwrap();
+        }
+        assert!(began.elapsed() >= 3 * DISCARD_PAUSE);
+    }
+
+    #[tokio::test]
     async fn peer_is_abandoned_only_after_it_has_disconnected() {
         let limit = Duration::from_millis(1);
         let state = PeerState::default();
         let (connection, far) = duplex(64);
-        let mut peer = Peer { connection, state: &state };
+        let mut peer = Peer::new(connection, &state);
 
         peer.write_all(b"output").await.unwrap();
         tokio::time::timeout(limit * 20, state.abandoned(limit)).await.expect_err("it is idle");

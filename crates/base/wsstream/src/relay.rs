@@ -51,7 +51,7 @@ pub async fn run(
     mut server: impl AsyncRead + AsyncWrite + Unpin,
 ) -> io::Result<()> {
     let state = PeerState::default();
-    let client = Peer { connection: client, state: &state };
+    let client = Peer::new(client, &state);
     tokio::select! {
         copied = copy_until_disconnect(protocol, client, &mut server) => copied?,
         error = state.abandoned(STALL_LIMIT) => return Err(error),

@@ -2,6 +2,7 @@
 //! prepared, each at a short-lived, single-use URL. It listens on loopback, like containerd's.
 
 mod channels;
+mod detached;
 mod forwarded_connection;
 mod port_forward;
 pub(crate) mod remote_command;
@@ -29,6 +30,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tracing::{debug, warn};
 
+use self::detached::DetachedCommands;
 use crate::{Inner, unknown};
 
 /// The lifetime of a URL.
@@ -49,13 +51,17 @@ pub(crate) enum Request {
 pub(crate) struct StreamingServer {
     address: SocketAddr,
     requests: Mutex<BTreeMap<String, (Instant, Request)>>,
+    detached: DetachedCommands,
 }
 
 impl StreamingServer {
     pub(crate) async fn open() -> io::Result<(Self, TcpListener)> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        Ok((Self { address, requests: Mutex::default() }, listener))
+        Ok((
+            Self { address, requests: Mutex::default(), detached: DetachedCommands::default() },
+            listener,
+        ))
     }
 
     /// A single-use URL for a request.

@@ -148,8 +148,13 @@ async fn serve(inner: Arc<Inner>, plan: Plan, protocol: Protocol, socket: Socket
     let runs_on = ending == Err(Departure::Closed) && matches!(plan.work, Work::Exec(_));
     let running = runs_on.then_some(process);
     let finishing = async {
-        if let Some(process) = running {
-            process.run_to_end(plan.streams).await;
+        let Some(process) = running else { return };
+        tokio::select! {
+            () = process.run_to_end(plan.streams) => {}
+            _ = inner.streaming.detached.add(&plan.container) => {
+                let container = &plan.container;
+                warn!(container, "killed the oldest of too many commands without a client");
+            }
         }
     };
     tokio::join!(client.close(source, protocol.version, ending.ok()), finishing);
