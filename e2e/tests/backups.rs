@@ -163,6 +163,12 @@ fn encrypted_backup_restores_cluster_and_volumes_on_an_empty_host() {
 
         let directory = machine.path("root/var/lib/knarr/volumes").join(&volume);
         fs::rename(&directory, machine.path("lost")).unwrap();
+        let is_used = || !machine.kubectl(&format!("get pv {volume} -o yaml")).contains("/unused:");
+        eventually(PATIENCE, "the volume counts as used", is_used);
+        machine.knarr("backup --volumes @without.knarr @data @root").success();
+        let check = machine.knarr("restore --check @without.knarr");
+        assert!(check.err.contains("mount its disk") && check.out.contains("WARNING"), "{check}");
+
         machine.kubectl("create configmap later");
         machine.knarr(&format!("restore --volumes-only {secret}")).success();
         assert!(directory.join("rows").exists());

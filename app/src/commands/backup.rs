@@ -1,6 +1,7 @@
 //! `knarr backup`: saves a control plane's state, keys, tokens and configuration, and optionally
 //! local volumes, in one file. It reads only durable state, so the server may be running.
 
+use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -8,6 +9,7 @@ use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
+use knarr_api_core::json::text;
 use knarr_backup::encryption::encrypted;
 use knarr_backup::format::{CONFIGURATION, FILES, HISTORY, KEPT, Manifest, STATE, Volume, Writer};
 use knarr_backup::history;
@@ -16,8 +18,11 @@ use knarr_backup::s3::Object;
 use knarr_backup::volumes;
 use knarr_backup::warnings::{Reason, Warnings};
 use knarr_config::backup::{EncryptFlags, S3Flags};
+use knarr_json_core::Value;
 use knarr_os::clock::now;
 use knarr_os::paths::NodePaths;
+use knarr_pod_api_core::local_volumes::is_local_path;
+use knarr_pod_api_core::storage::LOCAL_VOLUME_UNUSED;
 use knarr_process::fatal::Fatal;
 use knarr_process::{process, version_skew};
 use knarr_store::mvcc::KeyRange;
@@ -25,6 +30,7 @@ use knarr_store::{EtcdSnapshot, Past};
 
 use crate::commands::images::progress::Bar;
 
+const PERSISTENT_VOLUMES: &str = "/registry/persistentvolumes/";
 /// How many PersistentVolumes are named in a warning.
 const MAX_NAMED: usize = 10;
 
@@ -175,7 +181,7 @@ fn find_volumes(flags: &BackupFlags) -> Result<Vec<Volume>, Fatal> {
     let volumes = volumes::find(&flags.root_dir)
         .map_err(|error| Fatal(format!("failed to list the volumes below {root}: {error}")))?;
 
-    let mut names = std::collections::BTreeSet::new();
+    let mut names = BTreeSet::new();
     match volumes.iter().find(|volume| !names.insert(&volume.name)) {
         Some(duplicate) => Err(Fatal(format!(
             "two nodes have a volume named {}; move one of them",
@@ -191,9 +197,38 @@ fn expected_size(flags: &BackupFlags, volumes: &[Volume]) -> io::Result<u64> {
     sizes.try_fold(0_u64, |sum, size| Ok(sum.saturating_add(size?)))
 }
 
+/// Records the volumes that Pods have used on this machine's nodes, and that were not `found`. An
+/// unmounted disk looks like a node without volumes.
+fn add_absent_volumes(
+    past: &Past,
+    root: &Path,
+    found: &[Volume],
+    warnings: &mut Warnings,
+) -> io::Result<()> {
+    let own = NodePaths::new(root);
+    let mut nodes = BTreeSet::from_iter(own.child_nodes().into_keys());
+    nodes.extend(knarr_node_identity::stored_name(&own.state));
+
+    let objects = past.state(&KeyRange::prefix(PERSISTENT_VOLUMES), past.newest());
+    for kv in objects.map_err(io::Error::other)?.kvs {
+        // An encrypted one is still named on standard error.
+        let Ok(volume) = serde_json::from_slice::<Value>(&kv.value) else { continue };
+        let name = text(&volume, "/metadata/name");
+
+        let has_data_here = is_local_path(&volume)
+            && volume["status"]["phase"] == "Bound"
+            && volume["metadata"]["annotations"][LOCAL_VOLUME_UNUSED] != "true"
+            && effect::node_of(&volume).is_some_and(|node| nodes.contains(node));
+        if has_data_here && !found.iter().any(|it| it.name == name) {
+            warnings.add(Some(name), Reason::Absent, text(&volume, "/spec/local/path"));
+        }
+    }
+    Ok(())
+}
+
 /// Lists the PersistentVolumes whose data is not in the backup.
 fn warn_of_missing_volumes(past: &Past, saved: &[Volume]) -> Result<(), Fatal> {
-    let objects = past.state(&KeyRange::prefix("/registry/persistentvolumes/"), past.newest())?;
+    let objects = past.state(&KeyRange::prefix(PERSISTENT_VOLUMES), past.newest())?;
     let mut missing = Vec::new();
     for kv in &objects.kvs {
         let last_segment = kv.key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
@@ -276,6 +311,9 @@ fn write(
         if volumes::save(&mut writer, volume, &flags.root_dir, &mut warnings)? {
             manifest.volumes.push(volume.clone());
         }
+    }
+    if let Some(past) = past.filter(|_| flags.volumes) {
+        add_absent_volumes(past, &flags.root_dir, volumes, &mut warnings)?;
     }
     if !manifest.volumes.is_empty() {
         let state = NodePaths::new(&flags.root_dir).state;

@@ -204,8 +204,8 @@ impl<'a> Backup<'a> {
         };
         format!(
             "\nWARNING: unless its node name is configured, this machine is the node {own}, but \
-             the backup's Pods and volumes belong to another. To take them over, start knarr with \
-             {remedy}"
+             the backup's Pods and volumes belong to another. If that machine is gone and this one \
+             replaces it, start knarr with {remedy}"
         )
     }
 

@@ -26,6 +26,8 @@ pub enum Reason {
     Skipped,
     /// It is a socket, a FIFO or a device, and so holds no data.
     Special,
+    /// It is the directory of a bound volume of this machine, and does not exist.
+    Absent,
     /// A reason of a later release.
     #[serde(other)]
     Unknown,
@@ -33,12 +35,13 @@ pub enum Reason {
 
 impl Reason {
     /// The reasons that this release records, with their values in the label of a metric.
-    pub const LABELS: [(Self, &str); 5] = [
+    pub const LABELS: [(Self, &str); 6] = [
         (Self::Changed, "changed"),
         (Self::Vanished, "vanished"),
         (Self::New, "new"),
         (Self::Skipped, "skipped"),
         (Self::Special, "special"),
+        (Self::Absent, "absent"),
     ];
 
     fn description(self) -> &'static str {
@@ -50,6 +53,9 @@ impl Reason {
                 "mount points, overlong paths or unreadable files are missing from the backup"
             }
             Self::Special => "sockets, FIFOs or devices are missing from the backup",
+            Self::Absent => {
+                "it is not on this machine, and missing from the backup; mount its disk"
+            }
             Self::Unknown => "files may be missing from the backup or inconsistent",
         }
     }

@@ -424,7 +424,8 @@ fn refused(status: StatusCode, response: &str) -> Failure {
 fn remedy(code: &str) -> Option<&'static str> {
     Some(match code {
         "AccessDenied" => {
-            "check the policy for s3:ListBucket, s3:GetObject, s3:PutObject and s3:DeleteObject"
+            "check the policy for s3:ListBucket, s3:GetObject, s3:PutObject, s3:DeleteObject and \
+             s3:AbortMultipartUpload"
         }
         "ExpiredToken" | "InvalidToken" => "renew AWS_SESSION_TOKEN",
         "InvalidAccessKeyId" => "check AWS_ACCESS_KEY_ID",

@@ -41,10 +41,12 @@ impl Series {
     }
 
     /// The backups of the control plane that stand in for failed ones with volumes. They are a
-    /// series of their own, so that they never displace the last copies of the volumes.
+    /// series of their own, so that they never displace the last copies of the volumes. Their names
+    /// sort first, because scripts take the last name for the newest backup.
     #[must_use]
     pub fn fallback(&self) -> Self {
-        Self { stem: format!("{}control-plane-", self.stem), ..self.clone() }
+        let (directory, name) = self.stem.split_at(self.stem.rfind('/').map_or(0, |at| at + 1));
+        Self { stem: format!("{directory}control-plane-{name}"), ..self.clone() }
     }
 
     /// The path or URL of the backup of a time.
@@ -186,6 +188,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let series = Series::new(dir.path().to_str().unwrap(), "a", None);
         let fallback = series.fallback();
+        let named = Series::new("/backups", "knarr-host", None);
+        assert!(named.fallback().location(at(9)) < named.location(at(1)));
         let back_up = |series: &Series, second| {
             series.add(at(second), |path| fs::write(path, "")).unwrap();
             series.prune(at(second), 2).unwrap();

@@ -120,10 +120,12 @@ fn children(handle: &File, path: &Path) -> io::Result<Vec<PathBuf>> {
     fs::read_dir(proc_path(handle))?.map(|entry| Ok(path.join(entry?.file_name()))).collect()
 }
 
-/// About how many bytes a volume takes in a backup, before compression.
+/// About how many bytes a volume takes in a backup, if only its holes compress.
 pub fn size(volume: &Volume, root: &Path) -> io::Result<u64> {
     /// Up to three blocks of tar for an entry's header, long name and padding.
     const OVERHEAD: u64 = 1536;
+    /// Zeros compress better than this. A sparse file must not make the parts huge.
+    const HOLE_COMPRESSION: u64 = 64;
 
     let Some(top) = open_volume(volume, root)? else { return Ok(0) };
     let mut pending = vec![PathBuf::from(".")];
@@ -139,7 +141,9 @@ pub fn size(volume: &Volume, root: &Path) -> io::Result<u64> {
         if metadata.is_dir() {
             pending.extend(children(&handle, &path).map_err(failed)?);
         } else if metadata.nlink() == 1 || linked.insert(metadata.ino()) {
-            size = size.saturating_add(metadata.len());
+            let allocated = metadata.blocks().saturating_mul(512).min(metadata.len());
+            let holes = metadata.len() - allocated;
+            size = size.saturating_add(allocated + holes / HOLE_COMPRESSION);
         }
     }
     Ok(size)
@@ -523,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn size_counts_holes_and_each_hard_linked_file_once_and_follows_no_link() {
+    fn size_counts_compressed_holes_and_each_hard_linked_file_once_and_follows_no_link() {
         let root = tempfile::tempdir().unwrap();
         let volume = root.path().join("var/lib/knarr/volumes/pvc-a");
         fs::create_dir_all(volume.join("dir")).unwrap();
@@ -531,7 +535,7 @@ mod tests {
         fs::hard_link(volume.join("dir/sparse"), volume.join("again")).unwrap();
         symlink("dir", volume.join("link")).unwrap();
 
-        assert_eq!(size(&find(root.path()).unwrap()[0], root.path()).unwrap() >> 20, 3072);
+        assert_eq!(size(&find(root.path()).unwrap()[0], root.path()).unwrap() >> 20, 48);
     }
 
     #[test]

@@ -78,7 +78,9 @@ fn back_up(config: &BackupSchedule, scope: Scope, time: Timestamp) -> io::Result
         info!(backup = series.location(time), "made a scheduled backup");
     }
 
-    if let Err(error) = series.prune(time, config.retention) {
+    if warnings.count(Reason::Absent) > 0 {
+        warn!("keeping all older backups: they may have the only copies of the absent volumes");
+    } else if let Err(error) = series.prune(time, config.retention) {
         warn!(%error, "failed to delete old backups; will retry after the next one");
     }
     Ok(())

@@ -141,8 +141,13 @@ pub fn resource(key: &[u8]) -> String {
 pub fn directory(volume: &[u8]) -> Option<String> {
     let volume: Value = serde_json::from_slice(volume).ok()?;
     let path = volume["spec"]["local"]["path"].as_str()?;
+    Some(format!("{}:{path}", node_of(&volume).unwrap_or("?")))
+}
+
+/// The node of a local PersistentVolume.
+pub fn node_of(volume: &Value) -> Option<&str> {
     let node = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";
-    Some(format!("{}:{path}", volume.pointer(node).and_then(Value::as_str).unwrap_or("?")))
+    volume.pointer(node)?.as_str()
 }
 
 #[cfg(test)]

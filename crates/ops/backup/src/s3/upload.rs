@@ -13,6 +13,8 @@ use super::{Call, Failure, Object, header, with_retries};
 /// The bytes of a part that earn it another stall timeout: about 70 kB/s are enough. The HTTP
 /// client does not report how much of a request it has sent.
 const BYTES_PER_TIMEOUT: usize = 4 << 20;
+/// A small part gets as long as one of 16 MiB, so that a small backup works on a slower link too.
+const MIN_PART_PATIENCE: u32 = 5;
 /// The stall timeouts for a completion. Some servers are silent while they join the parts.
 const COMPLETION_PATIENCE: u32 = 5;
 /// How many bytes at its end identify a backup. They hold gzip's checksum or age's last tag.
@@ -61,7 +63,7 @@ impl Upload {
         let number = (self.tags.len() + 1).to_string();
         let query = [("partNumber", &*number), ("uploadId", &self.id)];
         let body = Bytes::from(std::mem::take(&mut self.part));
-        let patience = 1 + (body.len() / BYTES_PER_TIMEOUT) as u32;
+        let patience = MIN_PART_PATIENCE.max(1 + (body.len() / BYTES_PER_TIMEOUT) as u32);
         let response =
             self.object.send(&Call { body, patience, ..Call::new(Method::PUT, &query) })?;
 
