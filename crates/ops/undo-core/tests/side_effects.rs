@@ -97,6 +97,11 @@ fn policy_is_reverted_if_that_deletes_nothing() {
     set_phase(&server, "Released");
     assert_eq!(server.undo(VOLUME), "");
     assert_eq!(policy_of(&server), "Retain");
+
+    let available = with_bound_volume("Delete");
+    available.patch(VOLUME_PATH, json!({"spec": {"claimRef": null}}));
+    available.patch(VOLUME_PATH, policy("Retain"));
+    assert_eq!(available.undo(VOLUME), "");
 }
 
 #[test]
