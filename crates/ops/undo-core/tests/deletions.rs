@@ -394,3 +394,47 @@ fn unreachable_webhook_holds_workloads_back_only_for_a_claim() {
         assert_restored(&server);
     }
 }
+
+#[test]
+fn retained_volume_is_bound_again_only_if_it_is_still_the_claims_and_stays() {
+    let deleting = json!({"persistentVolumeReclaimPolicy": "Delete"});
+    let provisioned = json!({"annotations": {"pv.kubernetes.io/provisioned-by": "example.com"}});
+    let holder = |uid: Value| json!({"spec": {"claimRef": {"uid": uid}}});
+
+    for (change, is_deleted, problem, is_rebound) in [
+        (json!({"spec": deleting.clone()}), false, "", true),
+        (json!({"metadata": provisioned.clone()}), false, "", true),
+        (json!({"metadata": provisioned, "spec": deleting}), false, "is being deleted", false),
+        (json!({}), true, "is being deleted", false),
+        (holder("other".into()), false, "has another claim", false),
+        // The binder takes a free volume.
+        (holder(Value::Null), false, "", false),
+    ] {
+        let server = shop();
+        server.remove(&[CLAIM]);
+        server.patch(VOLUME, change.clone());
+        if is_deleted {
+            server.delete(VOLUME);
+        }
+
+        let problems = server.undo("persistentvolumeclaims/shop/data");
+        assert!(
+            problems.contains(problem) && problems.is_empty() == problem.is_empty(),
+            "{change}"
+        );
+        let holder = server.get(VOLUME)["spec"]["claimRef"]["uid"].clone();
+        assert_eq!(holder == uid(&server.get(CLAIM)), is_rebound, "{change}");
+    }
+}
+
+#[test]
+fn volume_whose_data_went_with_it_is_not_recreated() {
+    let server = shop();
+    let change = json!({"spec": {"persistentVolumeReclaimPolicy": "Delete"},
+        "metadata": {"annotations": {"pv.kubernetes.io/provisioned-by": "example.com"}}});
+    server.patch(VOLUME, change);
+    server.remove(&[VOLUME]);
+
+    let refusal = server.plan("persistentvolumes//disk", &Point::LastEdit, Options::default());
+    assert_has(refusal.unwrap_err(), "its data is deleted with it");
+}
