@@ -3,6 +3,10 @@
 //! mount(2) takes one page of options, which the paths of a few dozen layers fill. Longer lists
 //! name each directory by the number of an open descriptor, relative to `/proc/self/fd`. Refused
 //! alternative: `lowerdir+` of fsconfig(2) needs Linux 6.8 and paths of less than 256 bytes.
+//!
+//! No mount is `volatile`. After one write error anywhere on the upper file system, the kernel
+//! refuses such mounts, and fails every sync in the existing ones. See [`MountReference`] for the
+//! cost of doing without.
 
 use std::ffi::CString;
 use std::io;
@@ -59,12 +63,33 @@ impl Overlay<'_> {
         let lower = lower.collect::<io::Result<Vec<_>>>()?;
         let mut options = vec![format!("lowerdir={}", lower.join(":"))];
         if let Some([upper, work]) = self.writable.map(writable_dirs) {
-            // `volatile`: the writable layer is worth nothing after a crash of the node.
-            options.push(format!("upperdir={},workdir={},volatile", name(&upper)?, name(&work)?));
+            options.push(format!("upperdir={},workdir={}", name(&upper)?, name(&work)?));
         }
         options.extend(knarr_mount::UserNamespace::current().map(|_| "userxattr".to_owned()));
         options.extend(self.label.map(|label| format!("context=\"{label}\"")));
         Ok(options.join(","))
+    }
+}
+
+/// Keeps an overlay alive after it is unmounted, and releases it in the background.
+///
+/// The last reference to a writable overlay syncs the whole upper file system, which takes seconds
+/// if others have written much. A container's last process would wait for that before its exit is
+/// reported.
+pub(crate) struct MountReference(Option<OwnedFd>);
+
+impl MountReference {
+    /// Refers to the mount that has the directory `dir`.
+    pub(crate) fn open(dir: &Path) -> io::Result<Self> {
+        open_dir(dir).map(|fd| Self(Some(fd)))
+    }
+}
+
+impl Drop for MountReference {
+    fn drop(&mut self) {
+        let fd = self.0.take();
+        // If no thread can be started, the descriptor is closed here.
+        let _ = std::thread::Builder::new().name("unmount".into()).spawn(move || drop(fd));
     }
 }
 

@@ -9,7 +9,7 @@ use knarr_oci_core::cri::LinuxContainerResources;
 use knarr_oci_core::spec::{DeviceKind, DeviceRule};
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change};
 
-use crate::overlay::{Overlay, writable_dirs};
+use crate::overlay::{MountReference, Overlay, writable_dirs};
 use crate::{Hierarchies, named, sys};
 
 /// Creates a cgroup with the limits and device rules that containers get, and removes it.
@@ -72,7 +72,7 @@ pub fn probe_overlay(dir: &Path) -> io::Result<()> {
     tried.map_err(|error| explain(dir, &error)).and(removed)
 }
 
-fn try_overlay(scratch: &Path) -> io::Result<()> {
+fn try_overlay(scratch: &Path) -> io::Result<MountReference> {
     sys::unshare(libc::CLONE_NEWNS)?;
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
     let lower = scratch.join("lower");
@@ -81,9 +81,11 @@ fn try_overlay(scratch: &Path) -> io::Result<()> {
     fs::write(lower.join("file"), "lower")?;
     let lower = [lower.to_string_lossy().into_owned()];
     Overlay { lower: &lower, writable: Some(scratch), label: None }.mount(&point)?;
+
+    let reference = MountReference::open(&point)?;
     let written = fs::write(point.join("file"), "upper");
     rustix::mount::unmount(&point, UnmountFlags::DETACH)?;
-    written
+    written.map(|()| reference)
 }
 
 fn explain(dir: &Path, error: &io::Error) -> io::Error {

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio as ChildStdio};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -38,6 +38,7 @@ use knarr_oci_core::spec::{IdRange, NetworkNs, Process, Rootfs, Stdio};
 
 use crate::apparmor::AppArmor;
 use crate::cgroup::Hierarchies;
+use crate::overlay::MountReference;
 use crate::protocol::{self, Exit, Reply, Request};
 use crate::selinux;
 use crate::state::{self, ContainerDir, ContainerRecord, SandboxDir, SandboxRecord};
@@ -134,6 +135,8 @@ struct Container {
     status: cri::ContainerStatus,
     /// The PID of the container's first process while it runs, else 0.
     pid: i32,
+    /// Its root file system, while it runs.
+    root: Option<MountReference>,
 }
 
 /// Receiving end of the events; blocking `recv`.
@@ -757,12 +760,16 @@ impl Inner {
     }
 
     fn record_start(&self, id: &str, pid: i32, at: i64) {
+        // This fails if the container has already exited.
+        let root = MountReference::open(Path::new(&format!("/proc/{pid}/root"))).ok();
+
         self.load_user(id);
         if let Some(container) = self.lock().containers.get_mut(id)
             && container.status.state == ContainerState::Created
         {
             container.status.state = ContainerState::Running;
             (container.pid, container.status.started_at) = (pid, at);
+            container.root = root;
         }
     }
 
@@ -770,13 +777,16 @@ impl Inner {
     fn record_exit(&self, id: &str, exit: &Exit) {
         self.load_user(id);
         let mut state = self.lock();
-        let Some(Container { status, pid, .. }) = state.containers.get_mut(id) else { return };
+        let Some(Container { status, pid, root, .. }) = state.containers.get_mut(id) else {
+            return;
+        };
         if status.state == ContainerState::Exited {
             return;
         }
 
         status.state = ContainerState::Exited;
         *pid = 0;
+        *root = None;
         (status.started_at, status.finished_at) = (exit.started_at, exit.finished_at);
         status.exit_code = exit.code;
         (status.reason, status.message) = (exit.reason.clone(), exit.message.clone());

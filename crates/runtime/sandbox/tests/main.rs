@@ -9,6 +9,7 @@ mod guest;
 mod hostile;
 mod injected_deaths;
 mod netns;
+mod overlay;
 mod parity;
 mod probes;
 mod propagation;

@@ -1,6 +1,7 @@
 //! Starts a container. A start that fails, for any reason, leaves the container exited: one that
 //! stayed created would be replaced as if its command had never run.
 
+use std::fs::File;
 use std::time::Duration;
 
 use knarr_oci_core::cri::ContainerState;
@@ -8,6 +9,10 @@ use knarr_oci_core::cri::ContainerState;
 use super::{Runtime, unexpected};
 use crate::protocol::{Exit, Reply, Request};
 use crate::{Error, state};
+
+/// How the kernel refuses the `volatile` overlay that shims up to 0.4.0 mount, while a past write
+/// error of the file system has not been reported to anyone.
+const VOLATILE_REFUSED: &str = "mount the overlay: Input/output error";
 
 impl Runtime {
     /// Starts a container.
@@ -37,6 +42,10 @@ impl Runtime {
             }
         };
 
+        if error.to_string().contains(VOLATILE_REFUSED) {
+            self.acknowledge_write_error();
+        }
+
         let exit = Exit {
             started_at: 0,
             finished_at: state::now(),
@@ -55,5 +64,14 @@ impl Runtime {
 
         self.inner.record_exit(id, &exit);
         Err(error)
+    }
+
+    /// Collects the pending write error of the state directory's file system, so that the
+    /// container's next start succeeds.
+    fn acknowledge_write_error(&self) {
+        let dir = &self.inner.dir;
+        if let Err(error) = File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(dir)?)) {
+            tracing::warn!(dir = %dir.display(), %error, "the file system has had a write error");
+        }
     }
 }

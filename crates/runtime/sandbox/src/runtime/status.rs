@@ -81,7 +81,7 @@ impl Container {
             resources: record.spec.resources.clone(),
             ..cri::ContainerStatus::default()
         };
-        Self { sandbox: sandbox.to_string(), record, status, pid: 0 }
+        Self { sandbox: sandbox.to_string(), record, status, pid: 0, root: None }
     }
 
     fn listed(&self) -> cri::Container {

@@ -44,7 +44,7 @@ pub(crate) struct Fixture {
     pub(crate) events: Option<Events>,
     pub(crate) name: String,
     pub(crate) selinux: bool,
-    /// The state directory, relative to `dir`.
+    /// The state directory: absolute, or relative to `dir`.
     state: PathBuf,
 }
 
@@ -58,7 +58,7 @@ impl Fixture {
         Fixture::with_state(format!("{0}/{0}/{0}/state", "long".repeat(50)).into())
     }
 
-    fn with_state(state: PathBuf) -> Fixture {
+    pub(crate) fn with_state(state: PathBuf) -> Fixture {
         assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let dir = tempfile::Builder::new().prefix("knarr-sandbox-").tempdir().unwrap();
         let mut fixture = Fixture::at(Folder::Own(dir));

@@ -9,6 +9,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/mount.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
@@ -49,6 +50,12 @@ static void id(void) {
 
 static void eat(long mebibytes) {
     for (long i = 0; i < mebibytes; i++) memset(malloc(1 << 20), 1, 1 << 20);
+}
+
+static void huge(void) {
+    char *memory = mmap(0, 4 << 20, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS | MAP_HUGETLB, -1, 0);
+    if (memory != MAP_FAILED) memset(memory, 1, 4 << 20);
+    result("huge", memory == MAP_FAILED ? -1 : 0);
 }
 
 static void device(const char *path) {
@@ -125,6 +132,7 @@ static int command(int argc, char **argv) {
     if (!strcmp(name, "pid")) { printf("pid=%d\n", getpid()); return 1; }
     if (!strcmp(name, "env")) { printf("%s=%s\n", a, getenv(a)); return 2; }
     if (!strcmp(name, "eat")) { eat(atol(a)); return 2; }
+    if (!strcmp(name, "huge")) { huge(); return 1; }
     if (!strcmp(name, "device")) { device(a); return 2; }
     if (!strcmp(name, "unshare")) { result("unshare", unshare(0x10000000)); return 1; }
     if (!strcmp(name, "socketpair")) { result(name, socketpair(AF_UNIX, SOCK_STREAM, 0, (int[2]){0})); return 1; }
@@ -153,6 +161,11 @@ static int command(int argc, char **argv) {
         if (fd >= 0) fd = write(fd, b, strlen(b));
         printf("%s ", a); result("write", fd);
         return 3;
+    }
+    if (!strcmp(name, "fsync")) {
+        int fd = open(a, O_CREAT | O_WRONLY, 0644);
+        result("fsync", write(fd, "x", 1) < 0 ? -1 : fsync(fd));
+        return 2;
     }
     if (!strcmp(name, "chardev")) {
         unlink("/dev/probed");
