@@ -62,15 +62,19 @@ pub fn v1(resources: &LinuxContainerResources) -> Vec<Setting> {
 }
 
 /// The huge page limits. Their controller may be in a v1 hierarchy or in the unified one.
+///
+/// Each also limits reservations, which makes `mmap` fail. With a limit on usage alone, the mapping
+/// succeeds and its first access raises SIGBUS.
 #[must_use]
 pub fn huge_pages(resources: &LinuxContainerResources, is_v1: bool) -> Vec<Setting> {
     let (controller, file) = if is_v1 { ("hugetlb", "limit_in_bytes") } else { ("", "max") };
-    let to_setting = |limit: &HugepageLimit| {
-        let name = format!("hugetlb.{}.{file}", limit.page_size);
+    let to_settings = |HugepageLimit { page_size, limit }: &HugepageLimit| {
+        let usage = setting(controller, &format!("hugetlb.{page_size}.{file}"), limit);
+        let reserved = setting(controller, &format!("hugetlb.{page_size}.rsvd.{file}"), limit);
         // Without the hugetlb controller a limit of 0 is skipped, as in upstream's runtimes.
-        Setting { optional: limit.limit == 0, ..setting(controller, &name, limit.limit) }
+        [Setting { optional: *limit == 0, ..usage }, Setting { optional: true, ..reserved }]
     };
-    resources.hugepage_limits.iter().map(to_setting).collect()
+    resources.hugepage_limits.iter().flat_map(to_settings).collect()
 }
 
 /// The settings of the unified hierarchy, in the order to write them.

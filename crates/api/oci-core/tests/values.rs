@@ -434,3 +434,26 @@ fn recursive_read_only_mount_must_be_read_only_and_private() {
         assert_eq!(spec.is_ok(), is_valid, "{readonly} {propagation:?}");
     }
 }
+
+/// The file names are those of the kernel's hugetlb controller.
+#[test]
+fn huge_page_limit_also_applies_to_reservations() {
+    let hugepage_limits = vec![HugepageLimit { page_size: "2MB".into(), limit: 4 << 20 }];
+    let resources = LinuxContainerResources { hugepage_limits, ..Default::default() };
+    let settings = |is_v1| {
+        let settings = cgroup::huge_pages(&resources, is_v1).into_iter();
+        Vec::from_iter(settings.map(|it| format!("{}={} {}", it.file, it.value, it.optional)))
+    };
+
+    assert_eq!(
+        settings(false),
+        ["hugetlb.2MB.max=4194304 false", "hugetlb.2MB.rsvd.max=4194304 true"]
+    );
+    assert_eq!(
+        settings(true),
+        [
+            "hugetlb.2MB.limit_in_bytes=4194304 false",
+            "hugetlb.2MB.rsvd.limit_in_bytes=4194304 true"
+        ]
+    );
+}

@@ -11,7 +11,12 @@ pub struct NodeCgroups(pub Hierarchies);
 
 impl CgroupManager for NodeCgroups {
     fn apply(&self, group: &str, limits: &LinuxContainerResources) -> io::Result<()> {
-        self.0.create(group, limits, &[])
+        let mut limits = limits.clone();
+        if !self.0.has_hugetlb()? {
+            // As upstream. A Pod that requests huge pages reports the missing controller.
+            limits.hugepage_limits.clear();
+        }
+        self.0.create(group, &limits, &[])
     }
 
     fn memory_usage(&self, group: &str) -> io::Result<MemoryUsage> {

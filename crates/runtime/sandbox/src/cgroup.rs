@@ -116,6 +116,18 @@ impl Hierarchies {
         Ok(needed.iter().copied().filter(|name| !available.iter().any(|it| it == name)).collect())
     }
 
+    /// Whether any hierarchy has the `hugetlb` controller.
+    ///
+    /// # Errors
+    /// The controllers of cgroup v2 cannot be read.
+    pub fn has_hugetlb(&self) -> io::Result<bool> {
+        let mut controllers = self.v1_controllers();
+        if let Some(point) = &self.unified {
+            controllers.extend(subtree_control::available(point)?);
+        }
+        Ok(controllers.iter().any(|name| name == "hugetlb"))
+    }
+
     fn v1_controllers(&self) -> Vec<String> {
         self.v1.iter().flat_map(|(names, _)| names.clone()).collect()
     }
@@ -210,16 +222,19 @@ impl Hierarchies {
     /// # Errors
     /// The kernel refuses a limit.
     pub fn update(&self, path: &str, resources: &LinuxContainerResources) -> io::Result<()> {
-        let is_v1 = self.v1_dir("hugetlb", path).is_some();
-        self.apply(path, &settings::huge_pages(resources, is_v1))?;
         if self.is_unified() {
-            return self.apply(path, &settings::v2(resources));
+            self.apply(path, &settings::v2(resources))?;
+        } else {
+            let rows = settings::v1(resources);
+            // The memory limit may not exceed the memory+swap limit, so the right order depends on
+            // the current values.
+            self.apply(path, &rows)
+                .or_else(|_| self.apply(path, &rows.into_iter().rev().collect::<Vec<_>>()))?;
         }
-        let rows = settings::v1(resources);
-        // The memory limit may not exceed the memory+swap limit, so the right order depends on the
-        // current values.
-        self.apply(path, &rows)
-            .or_else(|_| self.apply(path, &rows.into_iter().rev().collect::<Vec<_>>()))
+
+        // Last, because the kernel refuses a limit below the usage, and the others still apply.
+        let is_v1 = self.v1_dir("hugetlb", path).is_some();
+        self.apply(path, &settings::huge_pages(resources, is_v1))
     }
 
     fn apply(&self, path: &str, settings: &[Setting]) -> io::Result<()> {

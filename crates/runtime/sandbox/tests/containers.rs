@@ -576,9 +576,37 @@ fn hugepage_limit_is_written_to_the_cgroup() {
         true => "/sys/fs/cgroup",
         false => "/sys/fs/cgroup/unified",
     };
-    let file = format!("{root}{}/{id}/hugetlb.2MB.max", fixture.group());
-    assert_eq!(fs::read_to_string(file).unwrap().trim(), (4u64 << 20).to_string());
+    for name in ["max", "rsvd.max"] {
+        let file = format!("{root}{}/{id}/hugetlb.2MB.{name}", fixture.group());
+        assert_eq!(fs::read_to_string(file).unwrap().trim(), (4u64 << 20).to_string(), "{name}");
+    }
     fixture.finish();
+}
+
+/// The probe maps 4 MiB of huge pages and falls back if that fails, as PostgreSQL does.
+#[test]
+#[ignore = "reserves huge pages on the machine"]
+fn mapping_beyond_the_huge_page_limit_fails_instead_of_raising_sigbus() {
+    fs::write("/proc/sys/vm/nr_hugepages", "2").unwrap();
+    let limits = |limit| vec![HugepageLimit { page_size: "2MB".into(), limit }];
+
+    for (of_pod, of_container, expected) in [
+        (4 << 20, 4 << 20, "huge ok\n"),
+        (4 << 20, 0, "huge ENOMEM\n"),
+        (2 << 20, 4 << 20, "huge ENOMEM\n"),
+    ] {
+        let fixture = Fixture::new();
+        let mut sandbox = fixture.sandbox_config();
+        sandbox.linux.resources.get_or_insert_default().hugepage_limits = limits(of_pod);
+        let sandbox = fixture.runtime().run_pod_sandbox(&sandbox, NetworkNs::New).unwrap();
+
+        let mut config = probe(&["huge"]);
+        config.linux.resources.hugepage_limits = limits(of_container);
+        let (status, out) = fixture.run(&sandbox, &config);
+        assert_eq!((status.exit_code, out.as_str()), (0, expected));
+        fixture.finish();
+    }
+    fs::write("/proc/sys/vm/nr_hugepages", "0").unwrap();
 }
 
 #[test]

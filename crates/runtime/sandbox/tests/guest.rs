@@ -16,8 +16,14 @@ fn guest() -> Guest {
 fn sandbox_tests_pass_in_a_cgroup_v2_only_guest() {
     let mut guest = guest();
     guest.program("/usr/bin/unshare");
-    let modules =
-        ["containers", "deaths", "hostile", "parity", "rootfs", "probes --include-ignored"];
+    let modules = [
+        "containers --include-ignored",
+        "deaths",
+        "hostile",
+        "parity",
+        "rootfs",
+        "probes --include-ignored",
+    ];
     let said = guest.run_tests(&modules);
     assert!(said.contains("control groups: cpuset cpu io memory"), "{said}");
 }

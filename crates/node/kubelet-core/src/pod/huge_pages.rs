@@ -1,4 +1,4 @@
-//! Huge pages: container limits and hugepage-backed volumes.
+//! Huge pages: cgroup limits and hugepage-backed volumes.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -10,6 +10,8 @@ use knarr_api_core::{Feature, Features};
 use knarr_oci_core::cri::HugepageLimit;
 use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
 use knarr_typed_core::{Container, Pod};
+
+use crate::pod::resources::PodTotals;
 
 /// The prefix of huge page resource names.
 const RESOURCE: &str = "hugepages-";
@@ -54,10 +56,31 @@ pub(crate) fn limits(pod: &Pod, container: &Container, resources: &[String]) -> 
             from.limits.as_ref()?.get(name)?.0.parse::<Quantity>().ok()
         };
         let found = container_level.and_then(limit_in).or_else(|| pod_level.and_then(limit_in));
-        let limit = found.map_or(0, |limit| limit.value().unsigned_abs());
-        Some(HugepageLimit { page_size: kernel_name(bytes(name)?), limit })
+        cgroup_limit(name, found.as_ref())
     };
     resources.iter().filter_map(limit).collect()
+}
+
+/// The hugetlb limits of a Pod's cgroup: its total for each page size of the node. They also cover
+/// the files that exited containers have left in its volumes.
+#[must_use]
+pub fn pod_limits(pod: &Pod, resources: &[String]) -> Vec<HugepageLimit> {
+    let totals = pod.spec.as_ref().map(|spec| PodTotals::new(spec).limits).unwrap_or_default();
+    resources.iter().filter_map(|name| cgroup_limit(name, totals.get(name))).collect()
+}
+
+/// The hugetlb limits of the cgroup of all Pods: the node's capacity.
+pub(crate) fn node_limits(capacity: &BTreeMap<String, Quantity>) -> Vec<HugepageLimit> {
+    // The cgroup outlives the kubelet, so a limit of 0 would hit the first Pods after the node has
+    // got such pages. Each Pod has that limit anyway.
+    let present = capacity.iter().filter(|(_, amount)| !amount.is_zero());
+    present.filter_map(|(name, amount)| cgroup_limit(name, Some(amount))).collect()
+}
+
+/// `None` if the resource is not one of huge pages.
+fn cgroup_limit(resource: &str, amount: Option<&Quantity>) -> Option<HugepageLimit> {
+    let limit = amount.map_or(0, |amount| amount.value().unsigned_abs());
+    Some(HugepageLimit { page_size: kernel_name(bytes(resource)?), limit })
 }
 
 /// The resources of huge pages among the names of a node's.
@@ -144,6 +167,19 @@ mod tests {
         };
         assert_eq!(limits(0), [("1GB".to_owned(), 0), ("2MB".to_owned(), 6 << 20)]);
         assert_eq!(limits(1), [("1GB".to_owned(), 0), ("2MB".to_owned(), 0)]);
+    }
+
+    #[test]
+    fn pod_cgroup_is_limited_to_the_total_of_its_containers() {
+        let container =
+            |amount| json!({"name": "c", "resources": {"limits": {"hugepages-2Mi": amount}}});
+        let spec = json!({"containers": [container("2Mi"), container("4Mi")],
+            "initContainers": [container("4Mi")]});
+        let pod = knarr_json_core::from_value(json!({"spec": spec})).expect("a Pod");
+
+        let sizes = ["hugepages-1Gi", "hugepages-2Mi"].map(str::to_owned);
+        let limits = pod_limits(&pod, &sizes).into_iter().map(|it| (it.page_size, it.limit));
+        assert_eq!(Vec::from_iter(limits), [("1GB".to_owned(), 0), ("2MB".to_owned(), 6 << 20)]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use knarr_typed_core::Pod;
 
 use crate::error::ConfigError;
 use crate::node::eviction::{Signal, Threshold};
-use crate::pod::resources;
+use crate::pod::{huge_pages, resources};
 
 /// Amounts by the resources' names.
 pub type ResourceList = BTreeMap<String, Quantity>;
@@ -218,6 +218,7 @@ pub fn groups<'a>(
         cpu_shares: cpu_shares(&for_pods("cpu")),
         memory_limit_in_bytes: for_pods("memory").value().max(0),
         pids_limit: for_pods(PIDS).value().max(0),
+        hugepage_limits: huge_pages::node_limits(capacity),
         ..LinuxContainerResources::default()
     };
 
@@ -331,6 +332,17 @@ mod tests {
         let capacity = list(&[("memory", "32Gi")]);
         let [(_, whole), ..] = groups("/own/kubepods", &reservations, &capacity, [].iter());
         assert_eq!(whole.memory_limit_in_bytes, 32 << 30, "Pods may take all");
+    }
+
+    #[test]
+    fn cgroup_of_all_pods_is_limited_to_the_huge_pages_of_the_node() {
+        let capacity = [("memory", 8 << 30), ("hugepages-2Mi", 1 << 30), ("hugepages-1Gi", 0)];
+        let capacity = capacity.map(|(name, bytes)| (name.to_owned(), Quantity::from_bytes(bytes)));
+        let [(_, whole), ..] =
+            groups("/own/kubepods", &Reservations::default(), &capacity.into(), [].iter());
+
+        let limits = whole.hugepage_limits.iter().map(|it| (it.page_size.as_str(), it.limit));
+        assert_eq!(Vec::from_iter(limits), [("2MB", 1 << 30)]);
     }
 
     #[test]

@@ -61,11 +61,16 @@ pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) ->
     (merge_resources(&run.resources, &wanted) != run.resources).then_some(Resize::Update(wanted))
 }
 
-/// A sandbox's resources, without the limits of PIDs and swap, which are the node's settings.
+/// A sandbox's resources, without the limits that no resize changes: PIDs, swap and huge pages.
 fn sandbox_resources(sandbox: &PodSandboxStatus) -> LinuxContainerResources {
     let held = sandbox.resources.clone().unwrap_or_default();
     let memory_swap_limit_in_bytes = held.memory_limit_in_bytes;
-    LinuxContainerResources { pids_limit: 0, memory_swap_limit_in_bytes, ..held }
+    LinuxContainerResources {
+        pids_limit: 0,
+        memory_swap_limit_in_bytes,
+        hugepage_limits: Vec::new(),
+        ..held
+    }
 }
 
 /// Whether a Pod-level resize is not applied yet.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use knarr_kubelet_core::SpecError;
 use knarr_kubelet_core::config;
-use knarr_kubelet_core::{FailureReason, OrFail, StepError, dns_config, nvidia};
+use knarr_kubelet_core::{FailureReason, OrFail, StepError, dns_config, huge_pages, nvidia};
 use knarr_network_policy::{NewPod, SandboxEvent};
 use knarr_oci_core::cri::PodSandboxConfig;
 use knarr_typed_core::Pod;
@@ -91,8 +91,11 @@ pub(super) fn sandbox_config(
     let mut wanted = config::sandbox(pod, &node.paths(pod), attempt);
     wanted.dns_config = Some(node_files.sandbox_dns(&node.config, pod));
     wanted.linux.resources = wanted.linux.resources.map(|it| node.config.swap.of_pod(it));
+    let resources = wanted.linux.resources.get_or_insert_default();
+    let page_sizes = huge_pages::resources(node.capacity.keys());
+    resources.hugepage_limits = huge_pages::pod_limits(pod, &page_sizes);
     if let Some(limit) = node.config.pod_pids_limit {
-        wanted.linux.resources.get_or_insert_default().pids_limit = limit.into();
+        resources.pids_limit = limit.into();
     }
     if node.config.is_private {
         config::bind_host_ports(&mut wanted, &Vec::from_iter(node.config.addresses()));
