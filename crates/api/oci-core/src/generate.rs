@@ -379,7 +379,7 @@ fn seccomp(
         _ if security.privileged => Ok(None),
         SecurityProfile::Unconfined => Ok(None),
         SecurityProfile::RuntimeDefault => Ok(Some(runtime_default(bounding))),
-        SecurityProfile::Localhost(path) => serde_json::from_str(local)
+        SecurityProfile::Localhost(path) => Profile::parse(local)
             .map(Some)
             .map_err(|error| GenerateError::Seccomp(format!("{path:?}: {error}"))),
     }

@@ -4,7 +4,7 @@
 //! files have too). [`Profile::compile`] lays the rules out in order, so that the first matching
 //! rule of a system call decides, as libseccomp does for the actions used here.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -219,12 +219,17 @@ impl Profile {
     ///
     /// Rules do not name the calls of another ABI, so none of those is allowed by default.
     /// Otherwise a denied call would be reachable under another number.
+    ///
+    /// A profile that denies by default answers ENOSYS above the highest call that it names, as
+    /// runc does. C libraries then fall back to older calls, as on an older kernel.
     #[must_use]
     pub fn compile(&self, arch: Arch) -> Vec<Instruction> {
         let default = action_value(self.default_action, self.default_errno_ret);
-        let foreign = match self.default_action {
-            Action::Allow | Action::Log => action_value(Action::Errno, Some(ENOSYS)),
-            _ => default,
+        let missing = action_value(Action::Errno, Some(ENOSYS));
+        let (newer, foreign) = match self.default_action {
+            Action::Allow | Action::Log => (default, missing),
+            Action::Errno => (missing, missing),
+            Action::KillProcess | Action::KillThread | Action::Trap => (missing, default),
         };
 
         let mut program = alloc::vec![op(LOAD, OFFSET_ARCH)];
@@ -236,7 +241,7 @@ impl Profile {
                 continue;
             }
 
-            let mut ranges = self.ranges(column, default);
+            let mut ranges = self.ranges(column, default, newer);
             // The x32 ABI shares the audit architecture of x86-64, with numbers from `X32` on.
             push_range(&mut ranges, X32, Verdict { guarded: Vec::new(), settled: Some(foreign) });
             let mut body = alloc::vec![op(LOAD, OFFSET_NR)];
@@ -253,7 +258,8 @@ impl Profile {
     }
 
     /// Runs of numbers with equal verdicts, as (first number, verdict); the first starts at 0.
-    fn ranges(&self, column: usize, default: u32) -> Vec<(u32, Verdict<'_>)> {
+    /// `newer` is the action for numbers above those that the rules name.
+    fn ranges(&self, column: usize, default: u32, newer: u32) -> Vec<(u32, Verdict<'_>)> {
         let mut verdicts: BTreeMap<u32, Verdict<'_>> = BTreeMap::new();
         let numbers = numbers(column);
         for rule in &self.syscalls {
@@ -274,11 +280,47 @@ impl Profile {
 
         let fallback = Verdict { guarded: Vec::new(), settled: Some(default) };
         let mut ranges = alloc::vec![(0, fallback.clone())];
+        let highest = verdicts.keys().next_back().copied();
         for (nr, verdict) in verdicts {
             push_range(&mut ranges, nr, verdict);
             push_range(&mut ranges, nr + 1, fallback.clone());
         }
+        if let Some(highest) = highest {
+            push_range(&mut ranges, highest + 1, Verdict { settled: Some(newer), ..fallback });
+        }
         ranges
+    }
+
+    /// The flags for seccomp(2). Without any in the profile, runc's default applies: before Linux
+    /// 5.16, a filter would otherwise turn on costly mitigations of speculative execution.
+    #[must_use]
+    pub fn flag_bits(&self) -> u32 {
+        match self.flags.as_slice() {
+            [] => Flag::SpeculationAllowed.bit(),
+            flags => flags.iter().fold(0, |bits, flag| bits | flag.bit()),
+        }
+    }
+
+    /// Parses a `Localhost` profile. As in runc and crun, a rule with several conditions on one
+    /// argument becomes a rule for each of its conditions.
+    ///
+    /// # Errors
+    /// The text is not a profile.
+    pub fn parse(text: &str) -> Result<Self, serde_json::Error> {
+        let mut profile: Self = serde_json::from_str(text)?;
+        profile.syscalls = profile.syscalls.into_iter().flat_map(Rule::alternatives).collect();
+        Ok(profile)
+    }
+}
+
+impl Rule {
+    fn alternatives(mut self) -> Vec<Self> {
+        let arguments: BTreeSet<u32> = self.args.iter().map(|condition| condition.index).collect();
+        if arguments.len() == self.args.len() {
+            return alloc::vec![self];
+        }
+        let conditions = core::mem::take(&mut self.args).into_iter();
+        conditions.map(|condition| Self { args: alloc::vec![condition], ..self.clone() }).collect()
     }
 }
 

@@ -1,8 +1,8 @@
 //! The `RuntimeDefault` seccomp profile: the system calls that containerd and Docker allow by
 //! default.
 //!
-//! Calls newer than both lists stay refused (EPERM), except `clone3`, which answers ENOSYS so that
-//! C libraries fall back to `clone`, whose flags a filter can see.
+//! Other calls are refused with EPERM, and those newer than both lists with ENOSYS. `clone3`
+//! answers ENOSYS too, so that C libraries fall back to `clone`, whose flags a filter can see.
 
 use alloc::string::String;
 use alloc::vec;

@@ -66,8 +66,13 @@ fn default_seccomp_profile_allows_and_denies_expected_syscalls() {
         (169, EPERM, "reboot"),
         (457, ALLOW, "statmount"),
         (458, ALLOW, "listmount"),
-        (0x4000_0000, EPERM, "read by the x32 numbers"),
-        (9999, EPERM, "a call nobody knows"),
+        (459, EPERM, "lsm_get_self_attr"),
+        (466, ALLOW, "removexattrat, the highest in the profile"),
+        (467, ENOSYS, "open_tree_attr"),
+        (468, ENOSYS, "file_getattr"),
+        (9999, ENOSYS, "a call nobody knows"),
+        (0x4000_0000, ENOSYS, "read by the x32 numbers"),
+        (u32::MAX, ENOSYS, "-1"),
     ] {
         assert_eq!(run(&plain, nr, X86_64, none), expected, "{why}");
     }
@@ -87,7 +92,8 @@ fn default_seccomp_profile_allows_and_denies_expected_syscalls() {
 
     assert_eq!(run(&plain, 3, X86, none), ALLOW, "read of a 32-bit program");
     assert_eq!(run(&plain, 21, X86, none), EPERM, "mount of a 32-bit program");
-    assert_eq!(run(&plain, 0, 0x1234, none), EPERM, "another machine's call");
+    assert_eq!(run(&plain, 468, X86, none), ENOSYS, "file_getattr of a 32-bit program");
+    assert_eq!(run(&plain, 0, 0x1234, none), ENOSYS, "another machine's call");
     assert!(plain.len() < 4096, "the kernel takes no more than 4096: {}", plain.len());
 }
 
@@ -164,11 +170,16 @@ proptest! {
             prop_assert_eq!(run(&program, nr | 0x4000_0000, X86_64, args), refused);
             return Ok(());
         }
-        let name = ["read", "write", "open", "close"][nr as usize];
+        let names = ["read", "write", "open", "close"];
+        let name = names[nr as usize];
+        let named = profile.syscalls.iter().flat_map(|rule| &rule.names);
+        let highest = named.filter_map(|known| names.iter().position(|it| it == known)).max();
+        let is_newer = highest.is_some_and(|highest| nr as usize > highest);
         let matches = |rule: &&Rule| {
             rule.names.iter().any(|known| known == name) && rule.args.iter().all(|c| holds(c, args))
         };
         let expected = match profile.syscalls.iter().find(matches) {
+            None if is_newer && default != ALLOW => ENOSYS,
             None => default,
             Some(rule) if rule.action == Action::Allow => ALLOW,
             Some(rule) => 0x0005_0000 | u32::from(rule.errno_ret.unwrap()),
@@ -180,7 +191,7 @@ proptest! {
 /// The filter's verdicts for read(2) and write(2), if the container has a filter.
 fn filtered(security: SecurityProfile, privileged: bool) -> Option<[u32; 2]> {
     const READ_ONLY: &str = r#"{"defaultAction": "SCMP_ACT_ERRNO",
-        "syscalls": [{"names": ["read"], "action": "SCMP_ACT_ALLOW"}]}"#;
+        "syscalls": [{"names": ["read", "open"], "action": "SCMP_ACT_ALLOW"}]}"#;
 
     let mut config = ContainerConfig { command: vec!["/x".into()], ..Default::default() };
     config.linux.security_context.seccomp = security;
@@ -209,4 +220,30 @@ fn container_gets_the_requested_seccomp_filter() {
     assert_eq!(filtered(SecurityProfile::RuntimeDefault, false), Some([ALLOW, ALLOW]));
     assert_eq!(filtered(local.clone(), false), Some([ALLOW, EPERM]));
     assert_eq!(filtered(local, true), None);
+}
+
+#[test]
+fn conditions_on_the_same_argument_are_alternatives() {
+    let verdicts = |second_index: u32| {
+        let text = format!(
+            r#"{{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{{"names": ["socket"],
+                "action": "SCMP_ACT_ERRNO", "args": [
+                {{"index": 0, "value": 38, "op": "SCMP_CMP_EQ"}},
+                {{"index": {second_index}, "value": 40, "op": "SCMP_CMP_EQ"}}]}}]}}"#
+        );
+        let program = Profile::parse(&text).unwrap().compile(Arch::X86_64);
+        let socket =
+            |[first, second]: [u64; 2]| run(&program, 41, X86_64, [first, second, 0, 0, 0, 0]);
+        [[2, 0], [38, 0], [40, 0], [38, 40]].map(socket)
+    };
+
+    assert_eq!(verdicts(0), [ALLOW, EPERM, EPERM, EPERM]);
+    assert_eq!(verdicts(1), [ALLOW, ALLOW, ALLOW, EPERM]);
+}
+
+#[test]
+fn profile_without_flags_is_loaded_with_spec_allow() {
+    assert_eq!(runtime_default(0).flag_bits(), 4);
+    let logging = r#"{"defaultAction": "SCMP_ACT_LOG", "flags": ["SECCOMP_FILTER_FLAG_LOG"]}"#;
+    assert_eq!(Profile::parse(logging).unwrap().flag_bits(), 2);
 }

@@ -435,8 +435,7 @@ pub(crate) const ARCH: Arch =
 
 fn load_filter(process: &Process) -> Result<(), Failure> {
     let Some(profile) = &process.seccomp else { return Ok(()) };
-    let flags = profile.flags.iter().fold(0, |flags, flag| flags | flag.bit());
-    sys::load_seccomp(&profile.compile(ARCH), flags).context(|| "load the seccomp filter".into())
+    sys::load_seccomp(&profile.compile(ARCH), profile.flag_bits()).context(|| "load the seccomp filter".into())
 }
 
 /// Enters the working directory, and checks that it is inside the container: a path such as
