@@ -98,7 +98,10 @@ pub fn v2(resources: &LinuxContainerResources) -> Vec<Setting> {
         limit(r.pids_limit).map(|v| setting("", "pids.max", or_max(v))),
     ];
 
-    let unified = r.unified.iter().map(|(file, value)| setting("", file, value));
+    // Files such as `io.max` take one line for each write.
+    let unified = r.unified.iter().flat_map(|(file, value)| {
+        value.trim_end().split('\n').map(move |line| setting("", file, line))
+    });
     settings.into_iter().flatten().chain(unified).collect()
 }
 

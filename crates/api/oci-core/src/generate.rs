@@ -226,7 +226,8 @@ fn sysctls(
             '/' => '.',
             other => other,
         };
-        let path: String = name.chars().map(swap).collect();
+        let is_path = name.chars().find(|c| matches!(c, '.' | '/')) == Some('/');
+        let path: String = if is_path { name.clone() } else { name.chars().map(swap).collect() };
         if !descends(&path) {
             return Err(GenerateError::Path(name.clone()));
         }

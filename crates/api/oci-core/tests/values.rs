@@ -457,3 +457,23 @@ fn huge_page_limit_also_applies_to_reservations() {
         ]
     );
 }
+
+#[test]
+fn unified_setting_is_written_line_by_line() {
+    let unified = [("io.max".into(), "8:0 rbps=1\n8:16 rbps=2\n".into())].into();
+    let settings = cgroup::v2(&LinuxContainerResources { unified, ..Default::default() });
+    assert_eq!(Vec::from_iter(settings.iter().map(|it| &it.value)), ["8:0 rbps=1", "8:16 rbps=2"]);
+}
+
+/// As in sysctl.d(5), the first separator decides.
+#[test]
+fn sysctl_names_may_have_dots_or_slashes() {
+    for name in ["net.ipv4.conf.eth0/1.forwarding", "net/ipv4/conf/eth0.1/forwarding"] {
+        let mut sandbox = PodSandboxConfig::default();
+        sandbox.linux.cgroup_parent = "/pods".into();
+        sandbox.linux.sysctls.insert(name.into(), "1".into());
+
+        let spec = sandbox_spec(&sandbox, "s", NetworkNs::New, None).unwrap();
+        assert!(spec.sysctls.contains_key("net/ipv4/conf/eth0.1/forwarding"), "{name}");
+    }
+}

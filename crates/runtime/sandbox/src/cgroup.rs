@@ -239,6 +239,12 @@ impl Hierarchies {
 
     fn apply(&self, path: &str, settings: &[Setting]) -> io::Result<()> {
         for setting in settings {
+            // A CRI client chooses the names of `unified` files and of page sizes.
+            if setting.file.contains('/') {
+                let text = format!("{:?} is not the name of a cgroup file", setting.file);
+                return Err(io::Error::new(ErrorKind::InvalidInput, text));
+            }
+
             // A cgroup v2 setting names no controller.
             let dir = match (setting.controller, &self.unified) {
                 ("", Some(point)) => under(point, path),

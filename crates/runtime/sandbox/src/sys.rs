@@ -367,11 +367,13 @@ pub(crate) fn control_terminal(fd: BorrowedFd<'_>) -> io::Result<()> {
     check(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TIOCSCTTY, 0) }.into()).map(drop)
 }
 
-/// Closes every descriptor from `first` on at execve.
-pub(crate) fn close_on_exec_from(first: u32) -> io::Result<()> {
-    let flags = libc::CLOSE_RANGE_CLOEXEC;
-    // SAFETY: only marks descriptors.
-    check(unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, flags) }).map(drop)
+/// Lets this process run on all CPUs of its cpuset, including those that are added later.
+pub(crate) fn reset_cpu_affinity() -> io::Result<()> {
+    // One bit for each of the 8192 CPUs that Linux supports; `cpu_set_t` has only 1024.
+    let all = [u64::MAX; 128];
+    // SAFETY: the mask has the size given and outlives the call.
+    check(unsafe { libc::syscall(libc::SYS_sched_setaffinity, 0, size_of_val(&all), all.as_ptr()) })
+        .map(drop)
 }
 
 /// Replaces the program. Returns only when that fails.
@@ -400,26 +402,24 @@ pub(crate) fn dup_to(fd: BorrowedFd<'_>, number: RawFd) -> io::Result<()> {
 ///
 /// The owners of the closed descriptors must never be dropped: the caller ends in execve or
 /// `_exit`.
-pub(crate) fn close_from(first: u32, kept: &[BorrowedFd<'_>]) {
+pub(crate) fn close_from(first: u32, kept: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut kept: Vec<u32> = kept.iter().filter_map(|fd| fd.as_raw_fd().try_into().ok()).collect();
     kept.retain(|fd| *fd >= first);
     kept.sort_unstable();
 
     let close = |first: u32, last: u32| {
-        if first <= last {
-            // SAFETY: see above.
-            unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) };
-        }
+        // SAFETY: see above.
+        check(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) }).map(drop)
     };
 
     let mut gap_start = first;
     for fd in kept {
         if fd > gap_start {
-            close(gap_start, fd - 1);
+            close(gap_start, fd - 1)?;
         }
         gap_start = fd + 1;
     }
-    close(gap_start, u32::MAX);
+    close(gap_start, u32::MAX)
 }
 
 /// Loads a BPF device filter and attaches it to a cgroup v2.

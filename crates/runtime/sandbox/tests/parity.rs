@@ -9,6 +9,7 @@ use knarr_oci_core::cri::*;
 use knarr_oci_core::spec::NetworkNs;
 use knarr_sandbox::Hierarchies;
 use rustix::fs::{CWD, FileType, Mode, XattrFlags};
+use rustix::thread::CpuSet;
 
 use crate::support::{ExecSync, Fixture, probe};
 
@@ -445,5 +446,69 @@ fn containers_and_execs_inherit_no_ignored_or_blocked_signal() {
         let expected = "SigBlk:\t0000000000000000\nSigIgn:\t0000000000000000\n";
         assert!(status.contains(expected), "{status}");
     }
+    fixture.finish();
+}
+
+#[test]
+fn containers_and_execs_do_not_inherit_the_cpu_affinity_of_the_runtime() {
+    let all = rustix::thread::sched_getaffinity(None).unwrap();
+    let mut first = CpuSet::new();
+    first.set((0..CpuSet::MAX_CPU).find(|cpu| all.is_set(*cpu)).unwrap());
+    rustix::thread::sched_setaffinity(None, &first).unwrap();
+
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let id = fixture.start(&sandbox, &script("pause"));
+    for out in [fixture.run(&sandbox, &script("cpus")).1, exec(&fixture, &id, "probe cpus")] {
+        assert!(out.trim().parse::<u32>().unwrap() >= all.count(), "{out}");
+    }
+    rustix::thread::sched_setaffinity(None, &all).unwrap();
+    fixture.finish();
+}
+
+/// Older profiles, and those recorded from a program, allow neither call.
+#[test]
+fn seccomp_profile_may_deny_close_range_and_faccessat2() {
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let profile = fixture.dir.path().join("profile.json");
+    let text = r#"{"defaultAction": "SCMP_ACT_ALLOW",
+        "syscalls": [{"names": ["close_range", "faccessat2"], "action": "SCMP_ACT_ERRNO"}]}"#;
+    fs::write(&profile, text).unwrap();
+
+    for no_new_privs in [false, true] {
+        let mut config = script("pause");
+        let context = &mut config.linux.security_context;
+        context.seccomp = SecurityProfile::Localhost(profile.to_str().unwrap().into());
+        context.no_new_privs = no_new_privs;
+        let id = fixture.start(&sandbox, &config);
+        assert_eq!(exec(&fixture, &id, "probe ls /proc/self/fd"), "/proc/self/fd: 0 1 2\n");
+    }
+    fixture.finish();
+}
+
+#[test]
+fn masked_directories_share_one_read_only_tmpfs() {
+    let fixture = Fixture::new();
+    let mut config = script("ls /etc write /tmp/file x cat /proc/self/mountinfo");
+    config.linux.security_context.masked_paths = vec!["/etc".into(), "/tmp".into()];
+    let out = fixture.run(&fixture.sandbox(), &config).1;
+    assert!(out.starts_with("/etc:\n/tmp/file write EROFS\n"), "{out}");
+
+    let device = |point| out.lines().find(|line| line.contains(point)).unwrap().split(' ').nth(2);
+    assert_eq!(device(" /etc "), device(" /tmp "));
+    fixture.finish();
+}
+
+#[test]
+fn cgroup_file_names_cannot_lead_out_of_the_cgroup() {
+    let fixture = Fixture::new();
+    let mut config = script("exit 0");
+    let page_size = "2MB/../../hugetlb.2MB".into();
+    config.linux.resources.hugepage_limits = vec![HugepageLimit { page_size, limit: 0 }];
+
+    let id = fixture.create(&fixture.sandbox(), &config);
+    let refused = fixture.runtime().start_container(&id).unwrap_err().to_string();
+    assert!(refused.contains("is not the name of a cgroup file"), "{refused}");
     fixture.finish();
 }

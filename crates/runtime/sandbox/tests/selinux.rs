@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use knarr_oci_core::cri::{Mount, SeLinuxOption};
+use knarr_oci_core::cri::{Mount, SeLinuxOption, SecurityProfile};
 use rustix::mount::MountFlags;
 
 use crate::support::{Fixture, probe};
@@ -33,6 +33,10 @@ fn pods_are_isolated_by_selinux_categories() {
     let levels =
         label.each_ref().map(|label| label.trim_end_matches(['\0', '\n']).strip_prefix(PROCESS));
     assert!(levels[0].unwrap().starts_with("s0:c") && levels[0] != levels[1], "{label:?}");
+
+    let mut keyring = probe(&["keylabel"]);
+    keyring.linux.security_context.seccomp = SecurityProfile::Unconfined;
+    assert_eq!(fixture.run(&sandboxes[0], &keyring).1.trim_end().strip_prefix(PROCESS), levels[0]);
 
     let volume = fixture.dir.path().join("volume");
     fs::create_dir(&volume).unwrap();

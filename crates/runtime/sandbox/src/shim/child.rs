@@ -12,6 +12,7 @@ use std::ffi::CString;
 use std::fs;
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 
 use knarr_mount::beneath;
 use knarr_oci_core::seccomp::Arch;
@@ -126,8 +127,9 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
     // Re-enable transparent huge pages, which the agent may have disabled. The call fails on a
     // kernel without them.
     let _ = sys::prctl(libc::PR_SET_THP_DISABLE, 0, 0);
-    // Isolate it from the keyrings of the node and of other Pods.
-    sys::join_new_keyring().context(|| "make a keyring".into())?;
+    // The container's CPUs are those of its cgroup, whichever the node's process is pinned to. As
+    // in runc, a refusal is no reason not to start.
+    let _ = sys::reset_cpu_affinity();
 
     // Open these files now: after `enter`, every path is the container's.
     let selinux = process.selinux_label.as_ref().map(|label| (label, NextContext::open()));
@@ -148,6 +150,9 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
         let applied = next.and_then(|next| next.set(label));
         applied.context(|| format!("apply SELinux context {label:?}"))?;
     }
+    // Isolate it from the keyrings of the node and of other Pods. The new one gets the SELinux
+    // context that was just set.
+    sys::join_new_keyring().context(|| "make a keyring".into())?;
 
     let identity = identity(process, open_own)?;
     if let Some(file) = user_file {
@@ -165,6 +170,10 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
             .become_user(&identity, container)
             .context(|| format!("become user {}", identity.uid))?;
     }
+
+    // Close the shim's files before a seccomp filter can deny it. Close-on-exec would be too late:
+    // `/proc/self/fd` could lead the working directory or the program's path to them.
+    sys::close_from(3, &[socket.as_fd()]).context(|| "close files".into())?;
     drop_privileges(process, &identity)?;
 
     if task.processes.is_some() {
@@ -174,12 +183,11 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
     // Again, because a change of user and a fork both clear the parent-death signal.
     die_with_the_shim(socket)?;
 
+    let program = program(process, &identity)?;
     // Without no_new_privs, `drop_privileges` has already loaded the filter.
     if process.no_new_privs {
         load_filter(process)?;
     }
-    let program = program(process, &identity)?;
-    sys::close_on_exec_from(3).context(|| "close files".into())?;
     Ok(program)
 }
 
@@ -246,7 +254,6 @@ fn join(task: &Task<'_>) -> Result<(), Failure> {
 
 /// Forks a sibling into the joined PID namespace. The sibling continues, and this process exits.
 fn fork_successor(socket: &OwnedFd) -> Result<(), Failure> {
-    sys::close_from(3, &[socket.as_fd()]);
     let (wait_end, release_end) =
         rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).context(|| "pipe".into())?;
 
@@ -493,7 +500,11 @@ fn executable(path: &str) -> Result<(), String> {
     if meta.is_dir() {
         return Err("is a directory".into());
     }
-    accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS).map_err(|error| lower(&error.into()))
+    match accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS) {
+        // A seccomp filter denies the check, so the mode decides.
+        Err(Errno::PERM | Errno::NOSYS) if meta.mode() & 0o111 != 0 => Ok(()),
+        checked => checked.map_err(|error| lower(&error.into())),
+    }
 }
 
 /// An OS error in lower case and without its number, as Go prints it.

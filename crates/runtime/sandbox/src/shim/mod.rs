@@ -96,7 +96,7 @@ struct Shim {
 pub fn shim_main(args: &[String]) -> ExitCode {
     let [dir, agent] = args else { return ExitCode::from(2) };
     // Close descriptors that the agent may have inherited.
-    sys::close_from(3, &[]);
+    let _ = sys::close_from(3, &[]);
     sys::usual_umask();
 
     let started = start(SandboxDir(PathBuf::from(dir)), agent);

@@ -162,9 +162,12 @@ pub(super) fn start_init(proc: &Path) -> Result<Forked, Failure> {
     // In the child, which is PID 1.
     let _ = sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0);
     sys::reset_signals();
-    sys::close_from(0, &[theirs.as_fd()]);
 
-    if let Err(failure) = rootfs::enter_empty_root(proc).and_then(|()| drop_all_privileges()) {
+    let confined = sys::close_from(0, &[theirs.as_fd()])
+        .context(|| "close files".into())
+        .and_then(|()| rootfs::enter_empty_root(proc))
+        .and_then(|()| drop_all_privileges());
+    if let Err(failure) = confined {
         let _ = protocol::send(&theirs, &failure, &[]);
         sys::exit_now(1);
     }

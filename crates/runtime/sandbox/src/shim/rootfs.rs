@@ -105,7 +105,8 @@ pub(super) fn enter(
     hooks::run(&spec.hooks, dir, &point)?;
     sys::clear_umask();
 
-    spec.masked_paths.iter().try_for_each(|path| root.mask(path, &null))?;
+    let mut empty_dir = None;
+    spec.masked_paths.iter().try_for_each(|path| root.mask(path, &null, &mut empty_dir))?;
     spec.readonly_paths.iter().try_for_each(|path| root.make_read_only(path))?;
     root.pivot()?;
     if spec.readonly_rootfs {
@@ -627,13 +628,22 @@ impl Root<'_> {
     }
 
     /// Masks a path with an empty directory or the node's null device.
-    fn mask(&self, path: &str, null: &OwnedFd) -> Result<(), Failure> {
+    ///
+    /// `empty_dir` holds the first directory's mask for the others. There is one for each CPU, and
+    /// a tmpfs for each would slow down the container's exit.
+    fn mask(
+        &self,
+        path: &str,
+        null: &OwnedFd,
+        empty_dir: &mut Option<OwnedFd>,
+    ) -> Result<(), Failure> {
         let Some(target) = self.open_mask_target(path)? else { return Ok(()) };
         let stat = rustix::fs::fstat(&target).context(|| format!("mask {path}"))?;
-        let cover = if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
-            self.new_fs("tmpfs", "nr_inodes=2", MountAttrFlags::MOUNT_ATTR_RDONLY)
-        } else {
-            clone_tree(null.as_fd(), "")
+        let is_dir = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
+        let cover = match empty_dir.as_ref() {
+            _ if !is_dir => clone_tree(null.as_fd(), ""),
+            Some(dir) => clone_tree(dir.as_fd(), ""),
+            None => self.new_fs("tmpfs", "nr_inodes=2", MountAttrFlags::MOUNT_ATTR_RDONLY),
         };
         let cover = cover.context(|| format!("mask {path}"))?;
 
@@ -641,7 +651,12 @@ impl Root<'_> {
         let readonly = u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits());
         sys::mount_setattr(cover.as_fd(), readonly, 0, Recursion::Tree)
             .context(|| format!("mask {path}"))?;
-        self.attach(&cover, &target).context(|| format!("mask {path}"))
+        self.attach(&cover, &target).context(|| format!("mask {path}"))?;
+
+        if is_dir {
+            *empty_dir = Some(cover);
+        }
+        Ok(())
     }
 
     /// Makes a path read-only.

@@ -5,6 +5,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <grp.h>
+#include <sched.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -139,6 +140,8 @@ static int command(int argc, char **argv) {
     if (!strcmp(name, "clone3")) { result("clone3", syscall(435, 0, 0)); return 1; }
     if (!strcmp(name, "keyctl")) { result("keyctl", syscall(250, 0, 0)); return 1; }
     if (!strcmp(name, "keyring")) { printf("keyring=%ld\n", syscall(250, 0, -3, 0)); return 1; }
+    if (!strcmp(name, "keylabel")) { char label[256] = ""; syscall(250, 17, -3, label, sizeof label); puts(label); return 1; }
+    if (!strcmp(name, "cpus")) { cpu_set_t set; sched_getaffinity(0, sizeof set, &set); printf("%d\n", CPU_COUNT(&set)); return 1; }
     if (!strcmp(name, "chmod")) {
         struct stat found;
         int is_there = stat(a, &found);
