@@ -19,7 +19,12 @@ pub fn number(name: &str) -> Option<i32> {
     }
 
     let upper = name.to_ascii_uppercase();
-    let short = upper.strip_prefix("SIG").unwrap_or(&upper);
+    let short = match upper.strip_prefix("SIG").unwrap_or(&upper) {
+        "CLD" => "CHLD",
+        "IOT" => "ABRT",
+        "POLL" => "IO",
+        short => short,
+    };
     match NAMES.iter().position(|candidate| *candidate == short) {
         Some(index) => i32::try_from(index + 1).ok(),
         None => real_time_number(short),

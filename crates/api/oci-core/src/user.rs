@@ -30,7 +30,7 @@ struct Account<'a> {
 
 fn accounts(passwd: &str) -> impl Iterator<Item = Account<'_>> {
     passwd.lines().filter_map(|line| {
-        let fields: Vec<&str> = line.split(':').collect();
+        let fields: Vec<&str> = line.trim().split(':').collect();
         let uid = fields.get(2)?.parse().ok()?;
         let gid = fields.get(3)?.parse().ok()?;
         Some(Account { name: fields[0], uid, gid, home: fields.get(5).copied().unwrap_or("") })
@@ -39,7 +39,7 @@ fn accounts(passwd: &str) -> impl Iterator<Item = Account<'_>> {
 
 /// (name, gid, members) of each line.
 fn groups(group: &str) -> impl Iterator<Item = (&str, u32, &str)> {
-    group.lines().filter_map(|line| {
+    group.lines().map(str::trim).filter(|line| !line.starts_with('#')).filter_map(|line| {
         let mut fields = line.split(':');
         let (name, _, gid) = (fields.next()?, fields.next()?, fields.next()?);
         Some((name, gid.parse().ok()?, fields.next().unwrap_or("")))

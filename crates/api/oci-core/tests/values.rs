@@ -76,6 +76,18 @@ fn users_and_groups_are_resolved_from_passwd_and_group() {
 }
 
 #[test]
+fn blanks_around_lines_and_group_comments_are_ignored() {
+    let passwd = " web:x:33:34::/srv\r";
+    let group = "a:x:71:web\r\n#b:x:72:web\n c:x:73:web \r\nd:x:74:web\r";
+    let groups = SupplementalGroupsPolicy::Merge;
+    let spec = UserSpec { user: "web:c".into(), additional_gids: Vec::new(), groups };
+
+    let identity = user::resolve(&spec, passwd, group).unwrap();
+    assert_eq!((identity.gid, identity.home.as_str()), (73, "/srv"));
+    assert_eq!(identity.groups, [71, 73, 74]);
+}
+
+#[test]
 fn output_is_split_into_full_and_partial_cri_log_lines() {
     let mut stream = LogStream::new("stdout");
     let mut out = Vec::new();
@@ -111,6 +123,7 @@ fn signal_names_are_parsed_to_numbers() {
     let numbers =
         [Some(15), Some(15), Some(9), Some(3), Some(37), Some(63), None, None, None, None];
     assert_eq!(names.map(signal::number), numbers);
+    assert_eq!(["SIGIOT", "SIGCLD", "poll"].map(signal::number), [6, 17, 29].map(Some));
 }
 
 #[test]

@@ -75,7 +75,7 @@ pub(crate) fn read_files(stream: impl Read, dir: &Path, limits: Limits) -> Resul
                 blobs.link(name, plain_name(&target)?);
             }
             Kind::Dir => {}
-            Kind::Fifo | Kind::Device => return Err(bad("archive contains special files")),
+            Kind::Fifo | Kind::Device(..) => return Err(bad("archive contains special files")),
         }
         Ok(())
     });

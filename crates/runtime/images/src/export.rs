@@ -168,6 +168,10 @@ impl<W: Write> LayerWriter<'_, W> {
         if kind.is_file() {
             return self.builder.append_data(&mut header, path, File::open(full)?);
         }
+        if kind.is_char_device() || kind.is_block_device() {
+            header.set_device_major(rustix::fs::major(meta.rdev()))?;
+            header.set_device_minor(rustix::fs::minor(meta.rdev()))?;
+        }
         header.set_size(0);
         self.builder.append_data(&mut header, path, io::empty())
     }

@@ -6,6 +6,7 @@ mod reserve;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -117,10 +118,19 @@ impl Store {
             fs::create_dir_all(store.root.join(name))
                 .map_err(io_error("create the image store"))?;
         }
+        store.make_private().map_err(io_error("make the image store private"))?;
         store.check_attributes()?;
         store.repair()?;
         store.fill_reserve();
         Ok(store)
+    }
+
+    /// Keeps other users from the device nodes and set-user-ID programs in the layers.
+    fn make_private(&self) -> io::Result<()> {
+        match fs::metadata(&self.root)?.permissions().mode() & 0o077 {
+            0 => Ok(()),
+            _ => fs::set_permissions(&self.root, fs::Permissions::from_mode(0o700)),
+        }
     }
 
     /// Refuses layers whose opaque directories this process's overlays would not recognize.

@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
 
+use rustix::fs::{Dev, FileType};
 use tar::{EntryType, Header};
 
 use crate::pax;
@@ -26,7 +27,7 @@ pub(crate) enum Kind {
     Symlink(OsString),
     HardLink(OsString),
     Fifo,
-    Device,
+    Device(FileType, Dev),
 }
 
 /// An entry's metadata; its contents are read separately.
@@ -211,7 +212,7 @@ impl Extensions {
         let kind = match fields.linkflag {
             // The V7 format has no type for directories.
             [0] if path.ends_with(b"/") => Kind::Dir,
-            _ => kind_of(header.entry_type(), OsString::from_vec(link.unwrap_or_default()))?,
+            _ => kind_of(header, OsString::from_vec(link.unwrap_or_default()))?,
         };
 
         // Only files have contents, whatever size another entry states.
@@ -266,20 +267,34 @@ pub(crate) fn is_image_attribute(name: &str) -> bool {
     name == "security.capability" || name.starts_with("user.") && !name.starts_with(of_overlay)
 }
 
-fn kind_of(kind: EntryType, link: OsString) -> io::Result<Kind> {
-    Ok(match kind {
+fn kind_of(header: &Header, link: OsString) -> io::Result<Kind> {
+    Ok(match header.entry_type() {
         EntryType::Regular | EntryType::Continuous => Kind::File,
         EntryType::Directory => Kind::Dir,
         EntryType::Symlink => Kind::Symlink(link),
         EntryType::Link => Kind::HardLink(link),
         EntryType::Fifo => Kind::Fifo,
-        EntryType::Char | EntryType::Block => Kind::Device,
+        EntryType::Char => Kind::Device(FileType::CharacterDevice, device_number(header)?),
+        EntryType::Block => Kind::Device(FileType::BlockDevice, device_number(header)?),
         // containerd refuses this type too.
         EntryType::GNUSparse => {
             return Err(bad("a sparse file needs the PAX format: use tar --format=posix"));
         }
         other => return Err(bad(format!("entry type {:?} is not supported", other.as_byte()))),
     })
+}
+
+/// Linux has 12 bits for a major number and 20 for a minor one. mknod would drop further bits.
+fn device_number(header: &Header) -> io::Result<Dev> {
+    const MAJOR: std::ops::Range<usize> = 329..337;
+    const MINOR: std::ops::Range<usize> = 337..345;
+
+    let part = |field: &[u8], bits: u32| {
+        let number = u32::try_from(numeric(field)?).ok().filter(|number| number >> bits == 0);
+        number.ok_or_else(|| bad("a device number is out of range"))
+    };
+    let bytes = header.as_bytes();
+    Ok(rustix::fs::makedev(part(&bytes[MAJOR], 12)?, part(&bytes[MINOR], 20)?))
 }
 
 #[cfg(test)]

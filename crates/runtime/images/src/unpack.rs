@@ -3,7 +3,8 @@
 //! The stream is untrusted before its digest is verified, and its author may be malicious even
 //! after that. Every path is resolved with the layer's directory as the root, so symbolic links and
 //! absolute paths cannot escape it. A `..` in a name is resolved lexically, and rejected at the
-//! root. Device nodes are skipped: every container gets its own /dev.
+//! root. A device node gives no access: the store is private, and a container's cgroup decides
+//! which devices it may open.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -14,7 +15,7 @@ use std::path::{Component, Path, PathBuf};
 
 use knarr_mount::remove_dir_all_at;
 use rustix::fs::{
-    AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid, XattrFlags,
+    AtFlags, Dev, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid, XattrFlags,
 };
 use rustix::io::Errno;
 
@@ -204,7 +205,6 @@ impl Layer {
                 self.record_folder(self.real_path(parent)?.join(name), Some(entry.mtime))?;
                 return add_dir(parent, name, entry);
             }
-            Kind::Device => return Ok(()),
             _ => remove_existing(parent, name)?,
         }
 
@@ -218,6 +218,7 @@ impl Layer {
                 let (uid, gid) = owner(entry)?;
                 rustix::fs::chownat(parent, name, Some(uid), Some(gid), no_follow)?;
             }
+            Kind::Device(kind, number) => return add_device(parent, name, entry, *kind, *number),
             _ => {
                 // Only a FIFO is left.
                 let mode = Mode::from_raw_mode(0o600);
@@ -323,6 +324,26 @@ fn add_dir(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> io::Result<()> {
     set_metadata(&dir, entry)
 }
 
+/// Creates a device node without opening it. It is skipped where that is not permitted, as in a
+/// user namespace.
+fn add_device(
+    parent: &OwnedFd,
+    name: &OsStr,
+    entry: &Entry,
+    kind: FileType,
+    number: Dev,
+) -> io::Result<()> {
+    match rustix::fs::mknodat(parent, name, kind, Mode::empty(), number) {
+        Err(Errno::PERM) => return Ok(()),
+        created => created?,
+    }
+
+    let (uid, gid) = owner(entry)?;
+    rustix::fs::chownat(parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
+    rustix::fs::chmodat(parent, name, Mode::from_raw_mode(entry.mode), AtFlags::empty())?;
+    set_times(parent, name, AtFlags::SYMLINK_NOFOLLOW, entry.mtime)
+}
+
 /// Marks a directory as opaque.
 fn set_opaque(dir: &OwnedFd) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -392,8 +413,9 @@ mod tests {
     }
 
     fn row() -> impl Strategy<Value = Row> {
-        use tar::EntryType::{Directory, Fifo, Link, Regular, Symlink};
-        let kind = prop::sample::select(vec![Regular, Directory, Symlink, Symlink, Link, Fifo]);
+        use tar::EntryType::{Char, Directory, Fifo, Link, Regular, Symlink};
+        let kinds = vec![Regular, Directory, Symlink, Symlink, Link, Fifo, Char];
+        let kind = prop::sample::select(kinds);
         // Two of three links point outside the layer.
         let target = prop_oneof![path(), Just("../outside".into()), Just("@/outside".into())];
         (kind, path(), target).prop_map(|(kind, name, target)| Row { kind, name, target })

@@ -220,7 +220,6 @@ fn whiteouts_and_replaced_entries_convert_to_overlayfs_format() {
         (DIR, "e/", ""),
         (FILE, "f", "file"),
         (LINK, "f", "elsewhere"),
-        (tar::EntryType::Block, "disk", ""),
     ]);
     fixture.store.import(docker("a", &[layer]).as_slice()).unwrap();
 
@@ -232,7 +231,27 @@ fn whiteouts_and_replaced_entries_convert_to_overlayfs_format() {
         assert_eq!(&value[..got], b"y");
     }
     assert_eq!(fs::read_link(top.join("f")).unwrap(), Path::new("elsewhere"));
-    assert!(fs::symlink_metadata(top.join("disk")).is_err(), "a device node was made");
+}
+
+#[test]
+fn device_nodes_are_unpacked_into_a_private_store_and_survive_an_export() {
+    let original = fixture();
+    let layer = tar_of(&[(tar::EntryType::Char, "char", ""), (tar::EntryType::Block, "disk", "")]);
+    original.store.import(docker("a", &[layer]).as_slice()).unwrap();
+
+    let mut archive = Vec::new();
+    original.store.export("a", &mut archive).unwrap();
+    let copy = fixture();
+    copy.store.import(archive.as_slice()).unwrap();
+
+    for fixture in [original, copy] {
+        for (name, mode) in [("char", 0o020_644), ("disk", 0o060_644)] {
+            let node = fs::symlink_metadata(fixture.top_layer("a").join(name)).unwrap();
+            assert_eq!((node.mode(), node.uid(), node.gid()), (mode, 7, 8));
+            assert_eq!((node.rdev(), node.mtime()), (rustix::fs::makedev(1, 1), 1_000_000));
+        }
+        assert_eq!(fs::metadata(fixture.dir.path().join("store")).unwrap().mode() & 0o777, 0o700);
+    }
 }
 
 #[test]

@@ -206,15 +206,24 @@ fn masked_paths_use_the_host_null_device_despite_dev_symlinks() {
     node.finish();
 }
 
-/// A masked file and the standard input are the node's null device; `/dev/null` is not.
+/// A masked file and an exec's standard input are the node's null device. `/dev/null` and the
+/// container's standard input are its own.
 #[test]
 fn container_cannot_chmod_the_host_null_device() {
     let node = node();
     let sandbox = node.fixture.sandbox();
     let commands = ["chmod", "/proc/keys", "chmod", "/proc/self/fd/0", "chmod", "/dev/null"];
     let (_, out) = node.fixture.run(&sandbox, &probe(&commands));
-    let expected = "/proc/keys chmod EROFS\n/proc/self/fd/0 chmod EROFS\n/dev/null chmod ok\n";
-    assert_eq!(out, expected, "the last one is the container's own");
+    assert_eq!(out, "/proc/keys chmod EROFS\n/proc/self/fd/0 chmod ok\n/dev/null chmod ok\n");
+
+    let id = node.fixture.start(&sandbox, &probe(&["pause"]));
+    let input = format!("/proc/{}/fd/0", node.fixture.runtime().pid(&id).unwrap());
+    let device = |path: &str| rustix::fs::stat(path).unwrap().st_dev;
+    assert_ne!(device(&input), device("/dev/null"));
+
+    let command = ["probe", "chmod", "/proc/self/fd/0"].map(String::from);
+    let ran = node.fixture.runtime().exec_sync(&id, &command, Duration::ZERO).unwrap();
+    assert_eq!(String::from_utf8(ran.stdout).unwrap(), "/proc/self/fd/0 chmod EROFS\n");
     node.finish();
 }
 

@@ -210,3 +210,24 @@ fn missing_host_path_is_created_with_mode_0755() {
     }
     fixture.finish();
 }
+
+#[test]
+fn device_nodes_of_an_image_obey_the_device_rules() {
+    let fixture = Fixture::new();
+    for (name, major, minor) in [("null", 1, 3), ("kmsg", 1, 11)] {
+        let number = rustix::fs::makedev(major, minor);
+        let mode = Mode::from_raw_mode(0o644);
+        rustix::fs::mknodat(
+            CWD,
+            fixture.layer().join(name),
+            FileType::CharacterDevice,
+            mode,
+            number,
+        )
+        .unwrap();
+    }
+
+    let config = probe(&["write", "/null", "x", "cat", "/null", "write", "/kmsg", ""]);
+    assert_eq!(fixture.run(&fixture.sandbox(), &config).1, "/null write ok\n/kmsg write EPERM\n");
+    fixture.finish();
+}

@@ -310,13 +310,19 @@ fn take_streams(
     owner: u32,
 ) -> Result<(), Failure> {
     let stdio = task.process.stdio;
-    let streams = match streams {
+    let mut streams = match streams {
         Some(streams) => streams,
         None if stdio == Stdio::Terminal => open_terminal(socket)?,
         None => return Err("no standard streams".into()),
     };
     if stdio == Stdio::Terminal && task.init_type.makes_dev() {
         rootfs::mount_console(&streams[0]).context(|| "mount /dev/console".into())?;
+    }
+    if stdio == Stdio::Pipes
+        && task.init_type.makes_dev()
+        && let Some(null) = own_null_device()
+    {
+        streams[0] = null;
     }
 
     for (stream, number) in streams.iter().zip(0..) {
@@ -329,6 +335,17 @@ fn take_streams(
         sys::dup_to(stream.as_fd(), number).context(|| format!("standard stream {number}"))?;
     }
     Ok(())
+}
+
+/// The container's own /dev/null, unless a volume has replaced it. Unlike the node's, it may be
+/// chowned, which entrypoints do through `/proc/self/fd/0`.
+fn own_null_device() -> Option<OwnedFd> {
+    let stat = rustix::fs::lstat("/dev/null").ok()?;
+    let is_device = FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice;
+    if !is_device || stat.st_rdev != rustix::fs::makedev(1, 3) {
+        return None;
+    }
+    open_own("/dev/null", OFlags::RDWR | OFlags::CLOEXEC).ok()
 }
 
 /// Opens a pseudo-terminal in the container, and sends its master to the shim.
@@ -442,7 +459,8 @@ pub(crate) const ARCH: Arch =
 
 fn load_filter(process: &Process) -> Result<(), Failure> {
     let Some(profile) = &process.seccomp else { return Ok(()) };
-    sys::load_seccomp(&profile.compile(ARCH), profile.flag_bits()).context(|| "load the seccomp filter".into())
+    sys::load_seccomp(&profile.compile(ARCH), profile.flag_bits())
+        .context(|| "load the seccomp filter".into())
 }
 
 /// Enters the working directory, and checks that it is inside the container: a path such as
