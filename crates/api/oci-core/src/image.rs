@@ -26,6 +26,10 @@ pub const MANIFEST_TYPES: [&str; 4] = [
     "application/vnd.docker.distribution.manifest.v2+json",
 ];
 
+/// The media types of an image's configuration.
+const CONFIG_TYPES: [&str; 2] =
+    ["application/vnd.oci.image.config.v1+json", "application/vnd.docker.container.image.v1+json"];
+
 /// The kind of an image document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DocumentKind {
@@ -282,6 +286,12 @@ impl Platform {
         runnable.position(|platform| platform == wanted)
     }
 
+    /// Whether this machine runs images for `other`.
+    #[must_use]
+    pub fn runs(&self, other: &Platform) -> bool {
+        self.rank(other).is_some()
+    }
+
     fn has_os(&self, os: &str) -> bool {
         os.is_empty() || self.os.eq_ignore_ascii_case(os)
     }
@@ -311,6 +321,27 @@ impl Manifest {
     /// Configuration and layers.
     pub fn parts(&self) -> impl Iterator<Item = &Descriptor> {
         core::iter::once(&self.config).chain(&self.layers)
+    }
+
+    /// The media type of its configuration, if that is not an image's.
+    #[must_use]
+    pub fn foreign_config_type(&self) -> Option<&str> {
+        let media_type = self.config.media_type.as_str();
+        (!media_type.is_empty() && !CONFIG_TYPES.contains(&media_type)).then_some(media_type)
+    }
+
+    /// The media type of its first layer, if no layer is a tar archive. Signatures and attestations
+    /// may have an image's configuration, and differ only in this.
+    #[must_use]
+    pub fn foreign_layer_type(&self) -> Option<&str> {
+        let is_foreign = |layer: &Descriptor| {
+            let media_type = &layer.media_type;
+            media_type.contains('/')
+                && !media_type.contains("tar")
+                && !media_type.contains("rootfs")
+        };
+        let first = self.layers.first().filter(|_| self.layers.iter().all(is_foreign))?;
+        Some(&first.media_type)
     }
 }
 

@@ -6,7 +6,8 @@ use std::path::{Component, Path};
 
 use knarr_oci_core::go_json;
 use knarr_oci_core::image::{
-    Descriptor, DockerArchiveImage, ImageConfig, Index, Manifest, Platform,
+    Descriptor, DockerArchiveImage, ImageConfig, ImageError, Index, MANIFEST_TYPES, Manifest,
+    Platform,
 };
 use serde::de::DeserializeOwned;
 
@@ -112,21 +113,96 @@ fn plain_join(dir: &Path, path: &Path) -> io::Result<String> {
     plain.into_os_string().into_string().map_err(|_| bad("an entry's name is not valid UTF-8"))
 }
 
-/// The images of an archive for a platform.
-pub(crate) fn images(blobs: &Blobs, platform: &Platform) -> Result<Vec<ArchivedImage>, Error> {
-    if let Some(index) = blobs.get("index.json") {
-        let index: Index = parse(index)?;
-        return index.manifests.iter().map(|d| oci_image(blobs, d, platform, 0)).collect();
+/// Why an entry of an archive gives no image.
+enum EntryError {
+    /// It is an artifact, such as a signature, or an image for another platform.
+    Foreign(String),
+    /// It is damaged, which fails the whole import.
+    Invalid(Error),
+}
+
+impl EntryError {
+    fn artifact(media_type: &str) -> Self {
+        Self::Foreign(format!("it is not an image, but has the type {media_type:?}"))
     }
-    let manifest = blobs.get("manifest.json");
-    let manifest =
-        manifest.ok_or_else(|| broken("archive has neither index.json nor manifest.json"))?;
-    let images: Vec<DockerArchiveImage> = parse(manifest)?;
-    images.iter().map(|image| docker_image(blobs, image, platform)).collect()
+}
+
+impl From<Error> for EntryError {
+    fn from(error: Error) -> Self {
+        Self::Invalid(error)
+    }
+}
+
+impl From<ImageError> for EntryError {
+    fn from(error: ImageError) -> Self {
+        match error {
+            ImageError::NoPlatform { .. } | ImageError::WrongPlatform { .. } => {
+                Self::Foreign(error.to_string())
+            }
+            ImageError::LayerCount { .. } | ImageError::Digest(_) => Self::Invalid(error.into()),
+        }
+    }
+}
+
+/// An entry's name for messages, and its image.
+type Entry = (String, Result<ArchivedImage, EntryError>);
+
+/// The images of an archive for a platform; there is at least one. As with containerd, artifacts
+/// and images for other platforms are skipped.
+pub(crate) fn images(blobs: &Blobs, platform: &Platform) -> Result<Vec<ArchivedImage>, Error> {
+    let entries = match (blobs.get("index.json"), blobs.get("manifest.json")) {
+        (Some(index), _) => oci_entries(blobs, &parse(index)?, platform),
+        (None, Some(manifest)) => docker_entries(blobs, &parse::<Vec<_>>(manifest)?, platform),
+        (None, None) => return Err(broken("archive has neither index.json nor manifest.json")),
+    };
+
+    let mut images = Vec::new();
+    let mut skipped = Vec::new();
+    for (name, image) in entries {
+        match image {
+            Ok(image) => images.push(image),
+            Err(EntryError::Foreign(why)) => skipped.push((name, why)),
+            Err(EntryError::Invalid(error)) => return Err(error),
+        }
+    }
+
+    if images.is_empty() {
+        return Err(broken(match skipped.first() {
+            Some((name, why)) => format!("it has no image for this machine: {name:?}: {why}"),
+            None => "it lists no image: save the image by its tag, not by its digest".into(),
+        }));
+    }
+    for (entry, reason) in skipped {
+        tracing::warn!(entry, reason, "skipping an entry of the image archive");
+    }
+    Ok(images)
 }
 
 fn parse<T: DeserializeOwned>(blob: &Blob) -> Result<T, Error> {
     go_json::from_slice(&blob.read().map_err(broken)?).map_err(broken)
+}
+
+fn oci_entries(blobs: &Blobs, index: &Index, platform: &Platform) -> Vec<Entry> {
+    let has_native = index.choose(platform).is_ok_and(|best| best.platform.is_some());
+
+    let image = |descriptor: &Descriptor| {
+        let image = oci_image(blobs, descriptor, platform, 0);
+        let media_type = descriptor.media_type.as_str();
+        let is_manifest = media_type.is_empty() || MANIFEST_TYPES.contains(&media_type);
+
+        match descriptor.platform.as_ref().filter(|other| !platform.runs(other)) {
+            // The blobs of other platforms may be missing. A variant such as `amd64/v3` is taken
+            // only if the archive has no alternative.
+            Some(other) if has_native || image.is_err() => {
+                let wanted = platform.to_string();
+                Err(ImageError::WrongPlatform { wanted, found: other.to_string() }.into())
+            }
+            _ if !is_manifest && image.is_err() => Err(EntryError::artifact(media_type)),
+            _ => image,
+        }
+    };
+    let name = |entry: &Descriptor| entry.image_name().unwrap_or(&entry.digest).to_owned();
+    index.manifests.iter().map(|entry| (name(entry), image(entry))).collect()
 }
 
 fn oci_image(
@@ -134,13 +210,13 @@ fn oci_image(
     descriptor: &Descriptor,
     platform: &Platform,
     depth: u32,
-) -> Result<ArchivedImage, Error> {
+) -> Result<ArchivedImage, EntryError> {
     let blob = blobs.by_digest(&descriptor.digest).map_err(broken)?;
     let names = descriptor.image_name().map(String::from);
 
     if descriptor.is_index() {
         if depth == MAX_NESTING {
-            return Err(broken("image indexes are nested too deeply"));
+            return Err(broken("image indexes are nested too deeply").into());
         }
         let index: Index = parse(blob)?;
         let mut image = oci_image(blobs, index.choose(platform)?, platform, depth + 1)?;
@@ -149,19 +225,36 @@ fn oci_image(
     }
 
     let manifest: Manifest = parse(blob)?;
-    let config = blobs.by_digest(&manifest.config.digest).map_err(broken)?;
-    let layers = manifest.layers.iter().map(|layer| blobs.by_digest(&layer.digest).cloned());
-    let layers = layers.collect::<io::Result<Vec<_>>>().map_err(broken)?;
+    if let Some(media_type) = manifest.foreign_layer_type() {
+        return Err(EntryError::artifact(media_type));
+    }
 
-    let digest = Some(descriptor.digest.clone());
-    found(names.into_iter().collect(), digest, config, layers, platform)
+    let read = || {
+        let config = blobs.by_digest(&manifest.config.digest).map_err(broken)?;
+        let layers = manifest.layers.iter().map(|layer| blobs.by_digest(&layer.digest).cloned());
+        let layers = layers.collect::<io::Result<Vec<_>>>().map_err(broken)?;
+        let digest = Some(descriptor.digest.clone());
+        found(names.into_iter().collect(), digest, config, layers, platform)
+    };
+    match (read(), manifest.foreign_config_type()) {
+        // Some tools mislabel an image's configuration, so the type alone does not decide.
+        (Ok(image), Some(_)) if !image.layers.is_empty() => Ok(image),
+        (_, Some(media_type)) => Err(EntryError::artifact(media_type)),
+        (image, None) => image,
+    }
+}
+
+fn docker_entries(blobs: &Blobs, images: &[DockerArchiveImage], platform: &Platform) -> Vec<Entry> {
+    let name =
+        |image: &DockerArchiveImage| image.repo_tags.first().unwrap_or(&image.config).clone();
+    images.iter().map(|image| (name(image), docker_image(blobs, image, platform))).collect()
 }
 
 fn docker_image(
     blobs: &Blobs,
     image: &DockerArchiveImage,
     platform: &Platform,
-) -> Result<ArchivedImage, Error> {
+) -> Result<ArchivedImage, EntryError> {
     let file = |name: &String| {
         let missing = || broken(format!("{name} is missing"));
         plain_name(OsStr::new(name)).ok().and_then(|name| blobs.get(&name)).ok_or_else(missing)
@@ -176,7 +269,7 @@ fn found(
     config: &Blob,
     layers: Vec<Blob>,
     platform: &Platform,
-) -> Result<ArchivedImage, Error> {
+) -> Result<ArchivedImage, EntryError> {
     let config_bytes = config.read().map_err(broken)?;
     let read: ImageConfig = go_json::from_slice(&config_bytes).map_err(broken)?;
     read.check_platform(platform)?;

@@ -85,16 +85,19 @@ pub(crate) struct Blobs {
     by_name: BTreeMap<String, Blob>,
     /// Names that are links to other names.
     links: BTreeMap<String, String>,
+    /// The number of files in `dir`, including those that a later one of the same name replaced.
+    count: usize,
 }
 
 impl Blobs {
     /// Stores the files in an existing directory.
     pub(crate) fn new(dir: &Path) -> Blobs {
-        Blobs { dir: dir.to_path_buf(), by_name: BTreeMap::new(), links: BTreeMap::new() }
+        Blobs { dir: dir.to_path_buf(), by_name: BTreeMap::new(), links: BTreeMap::new(), count: 0 }
     }
 
     pub(crate) fn add(&mut self, name: String, data: &mut dyn Read) -> io::Result<u64> {
-        let path = self.dir.join(format!("blob{}", self.by_name.len()));
+        let path = self.dir.join(format!("blob{}", self.count));
+        self.count += 1;
         let mut out = Hashing::new(File::create_new(&path)?);
         let size = io::copy(data, &mut out)?;
         self.by_name.insert(name, Blob { path, digest: out.digest(), size });

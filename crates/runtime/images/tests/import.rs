@@ -7,6 +7,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use knarr_images::{Error, Limits, LoadOptions, Store};
+use knarr_json_core::{Value, json};
+use knarr_oci_core::image::Platform;
 use sha2::{Digest, Sha256};
 
 fn sha(bytes: &[u8]) -> String {
@@ -76,8 +78,7 @@ fn config_of(layers: &[Vec<u8>]) -> Vec<u8> {
 fn docker(name: &str, layers: &[Vec<u8>]) -> Vec<u8> {
     let config = config_of(layers);
     let names: Vec<String> = (0..layers.len()).map(|n| format!("{n}/layer.tar")).collect();
-    let manifest =
-        knarr_json_core::json!([{"Config": "config.json", "RepoTags": [name], "Layers": names}]);
+    let manifest = json!([{"Config": "config.json", "RepoTags": [name], "Layers": names}]);
     let manifest = manifest.to_string();
 
     let mut entries: Vec<(&str, &[u8])> =
@@ -92,17 +93,16 @@ fn oci(name: &str, layers: &[Vec<u8>], stored: &[Vec<u8>]) -> Vec<u8> {
     let blob = |bytes: &[u8]| format!("blobs/sha256/{}", sha(bytes));
     let describe = |bytes: &[u8]| {
         let digest = format!("sha256:{}", sha(bytes));
-        knarr_json_core::json!({"mediaType": "x", "digest": digest, "size": bytes.len()})
+        json!({"mediaType": "x", "digest": digest, "size": bytes.len()})
     };
 
     let layers: Vec<_> = stored.iter().map(|bytes| describe(bytes)).collect();
-    let manifest =
-        knarr_json_core::json!({"schemaVersion": 2, "config": describe(&config), "layers": layers});
+    let manifest = json!({"schemaVersion": 2, "config": describe(&config), "layers": layers});
     let manifest = manifest.to_string().into_bytes();
 
     let mut entry = describe(&manifest);
-    entry["annotations"] = knarr_json_core::json!({"org.opencontainers.image.ref.name": name});
-    let index = knarr_json_core::json!({"schemaVersion": 2, "manifests": [entry]}).to_string();
+    entry["annotations"] = json!({"org.opencontainers.image.ref.name": name});
+    let index = json!({"schemaVersion": 2, "manifests": [entry]}).to_string();
 
     let mut named: Vec<(String, &[u8])> =
         vec![("oci-layout".into(), b"{}"), (blob(&config), &config), (blob(&manifest), &manifest)];
@@ -511,4 +511,129 @@ fn exported_container_is_told_from_an_image() {
     let archive = tar_of(&[(FILE, ".dockerenv", ""), (LINK, "etc/mtab", "/proc/mounts")]);
     let error = fixture().store.import(archive.as_slice()).unwrap_err().to_string();
     assert!(error.contains("use `docker save`"), "{error}");
+}
+
+const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
+const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
+
+/// The blobs of an OCI layout, by path. An archive may repeat a path, and this one does.
+#[derive(Default)]
+struct Layout(Vec<(String, Vec<u8>)>);
+
+impl Layout {
+    /// Stores a blob, and returns its descriptor.
+    fn blob(&mut self, media_type: &str, bytes: &[u8]) -> Value {
+        let hex = sha(bytes);
+        self.0.push((format!("blobs/sha256/{hex}"), bytes.to_vec()));
+        json!({"mediaType": media_type, "digest": format!("sha256:{hex}"), "size": bytes.len()})
+    }
+
+    /// Stores a manifest with one layer. Each part is a media type and the contents.
+    fn manifest(&mut self, config: (&str, &[u8]), layer: (&str, &[u8])) -> Value {
+        let config = self.blob(config.0, config.1);
+        let layer = self.blob(layer.0, layer.1);
+        let manifest = json!({"schemaVersion": 2, "config": config, "layers": [layer]});
+        self.blob(MANIFEST, manifest.to_string().as_bytes())
+    }
+
+    /// Stores an image with one file, and names it `app:1`.
+    fn image(&mut self, file: &str, architecture: &str) -> Value {
+        let layer = tar_of(&[(FILE, file, "")]);
+        let mut config: Value =
+            serde_json::from_slice(&config_of(std::slice::from_ref(&layer))).unwrap();
+        config["architecture"] = architecture.into();
+
+        let mut entry = self.manifest((CONFIG, config.to_string().as_bytes()), (LAYER, &layer));
+        entry["annotations"] = json!({"io.containerd.image.name": "app:1"});
+        entry
+    }
+
+    fn archive(&self, manifests: &Value) -> Vec<u8> {
+        let index = json!({"schemaVersion": 2, "manifests": manifests}).to_string();
+        let blobs = self.0.iter().map(|(path, bytes)| (path.as_str(), bytes.as_slice()));
+        files(&Vec::from_iter(blobs.chain([("index.json", index.as_bytes())])))
+    }
+}
+
+fn native_architecture() -> String {
+    Platform::linux(std::env::consts::ARCH).architecture
+}
+
+fn labelled(mut entry: Value, architecture: &str, variant: &str) -> Value {
+    entry["platform"] = json!({"os": "linux", "architecture": architecture, "variant": variant});
+    entry
+}
+
+fn foreign_entries(layout: &mut Layout) -> Vec<(&'static str, Value)> {
+    let empty = ("application/vnd.oci.empty.v1+json", b"{}".as_slice());
+    let payload = b"[]".to_vec();
+    let signed = config_of(std::slice::from_ref(&payload));
+    let bundle = ("application/vnd.dev.sigstore.bundle.v0.3+json", payload.as_slice());
+    let cosign = ("application/vnd.dev.cosign.simplesigning.v1+json", payload.as_slice());
+    let chart_config = ("application/vnd.cncf.helm.config.v1+json", b"{}".as_slice());
+    let chart = ("application/vnd.cncf.helm.chart.content.v1.tar+gzip", payload.as_slice());
+
+    let absent = labelled(Layout::default().image("absent", "s390x"), "s390x", "");
+    let index = json!({"schemaVersion": 2, "manifests": [absent.clone()]}).to_string();
+    vec![
+        ("a Sigstore bundle", layout.manifest(empty, bundle)),
+        ("a cosign signature", layout.manifest((CONFIG, &signed), cosign)),
+        ("a Helm chart", layout.manifest(chart_config, chart)),
+        ("a plain blob", layout.blob("application/vnd.buildkit.cacheconfig.v0", b"text")),
+        ("another platform", layout.image("foreign", "s390x")),
+        ("another platform without its blobs", absent),
+        ("an index", layout.blob("application/vnd.oci.image.index.v1+json", index.as_bytes())),
+    ]
+}
+
+#[test]
+fn artifacts_and_other_platforms_are_skipped_unless_nothing_is_left() {
+    let fixture = fixture();
+    let mut layout = Layout::default();
+    let image = layout.image("native", &native_architecture());
+
+    for (what, entry) in foreign_entries(&mut layout) {
+        let alone = fixture.store.import(layout.archive(&json!([entry.clone()])).as_slice());
+        let error = alone.expect_err(what).to_string();
+        assert!(error.contains("it has no image for this machine"), "{what}: {error}");
+
+        let both = fixture.store.import(layout.archive(&json!([image.clone(), entry])).as_slice());
+        assert_eq!(both.expect(what).len(), 1, "{what}");
+        assert!(fixture.top_layer("app:1").join("native").exists(), "{what}");
+    }
+}
+
+#[test]
+fn newer_cpu_variant_is_imported_only_without_the_baseline() {
+    let fixture = fixture();
+    let mut layout = Layout::default();
+    let architecture = native_architecture();
+    let baseline = labelled(layout.image("baseline", &architecture), &architecture, "");
+    let newer = labelled(layout.image("newer", &architecture), &architecture, "v9");
+
+    for (entries, file) in
+        [(json!([baseline, newer.clone()]), "baseline"), (json!([newer]), "newer")]
+    {
+        fixture.store.import(layout.archive(&entries).as_slice()).unwrap();
+        assert!(fixture.top_layer("app:1").join(file).exists(), "{file}");
+    }
+}
+
+#[test]
+fn archive_without_images_or_with_a_damaged_one_is_refused() {
+    let fixture = fixture();
+    let mut layout = Layout::default();
+    let image = layout.image("native", &native_architecture());
+    let absent = Layout::default().image("absent", &native_architecture());
+
+    for (archive, expected) in [
+        (layout.archive(&Value::Null), "it lists no image"),
+        (layout.archive(&json!([])), "it lists no image"),
+        (files(&[("manifest.json", b"[]")]), "it lists no image"),
+        (layout.archive(&json!([image, absent])), "is missing"),
+    ] {
+        let error = fixture.store.import(archive.as_slice()).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
 }
