@@ -132,7 +132,31 @@ impl Translation {
 
     /// Parses a field whose text is a YAML document.
     pub(crate) fn embedded(&mut self, field: &Field<'_>) -> Option<Value> {
-        let parsed = knarr_yaml_core::to_json(self.text(field)?.as_bytes());
+        let text = self.text(field)?;
+        self.parse_yaml(field, &text)
+    }
+
+    /// Parses a field whose text is a stream of YAML documents. Returns those that are not empty,
+    /// each with its path.
+    pub(crate) fn embedded_stream(&mut self, field: &Field<'_>) -> Vec<(String, Value)> {
+        let text = self.text(field).unwrap_or_default();
+        let separators = text.match_indices("\n---").map(|(at, _)| at + 1);
+        let bounds: Vec<usize> = [0].into_iter().chain(separators).chain([text.len()]).collect();
+
+        let mut documents = Vec::new();
+        for (number, range) in (1..).zip(bounds.windows(2)) {
+            let mut part = field.clone();
+            if bounds.len() > 2 {
+                part.path = format!("{}(document {number})", field.path);
+            }
+            let document = self.parse_yaml(&part, &text[range[0]..range[1]]);
+            documents.extend(document.filter(|it| !it.is_null()).map(|it| (part.path, it)));
+        }
+        documents
+    }
+
+    fn parse_yaml(&mut self, field: &Field<'_>, text: &str) -> Option<Value> {
+        let parsed = knarr_yaml_core::to_json(text.as_bytes());
         parsed.map_err(|error| self.refuse(field, &error.to_string())).ok()
     }
 }

@@ -12,6 +12,8 @@ use crate::field::Field;
 use crate::nodes::{Mount, on_host};
 
 const REMOVED_VERSIONS: [&str; 2] = ["kubeadm.k8s.io/v1beta1", "kubeadm.k8s.io/v1beta2"];
+/// The fields of `nodeRegistration` that only concern kubeadm's own run.
+const KUBEADM_ONLY: &str = "name criSocket ignorePreflightErrors imagePullPolicy imagePullSerial";
 const COMPONENTS: [(&str, &str); 3] = [
     ("apiServer", "kube-apiserver-arg"),
     ("controllerManager", "kube-controller-manager-arg"),
@@ -30,17 +32,49 @@ pub(crate) struct Scope<'a> {
 impl Translation {
     /// The patches of a cluster or of a node.
     pub(crate) fn kubeadm_patches(&mut self, owner: &Field<'_>, scope: Scope<'_>) {
+        let mut documents = Vec::new();
         for field in self.items(&owner.get("kubeadmConfigPatches")) {
-            if let Some(patch) = self.embedded(&field) {
-                self.merge_patch(&Field::root(&patch, &field.path), scope);
-            }
+            documents.extend(self.embedded_stream(&field));
         }
-        for field in self.items(&owner.get("kubeadmConfigPatchesJSON6902")) {
+        let patches = documents.iter().map(|(path, patch)| Field::root(patch, path)).collect();
+        for patch in self.without_superseded(patches, "apiVersion", "kubeadm.k8s.io/") {
+            self.merge_patch(&patch, scope);
+        }
+
+        let patches = self.items(&owner.get("kubeadmConfigPatchesJSON6902"));
+        for field in self.without_superseded(patches, "version", "") {
             let operations = self.embedded(&field.get("patch")).unwrap_or_default();
             for operation in self.items(&Field::root(&operations, &field.get("patch").path)) {
                 self.json_patch(&operation);
             }
         }
+    }
+
+    /// Drops each v1beta3 patch that has a v1beta4 twin, which is one for the same `kind`. A patch
+    /// names its version in the field `key`, after `prefix`.
+    ///
+    /// kind skips all v1beta3 patches for this Kubernetes version. Here one without a twin applies,
+    /// because files written for knarr rely on that.
+    fn without_superseded<'a>(
+        &mut self,
+        patches: Vec<Field<'a>>,
+        key: &str,
+        prefix: &str,
+    ) -> Vec<Field<'a>> {
+        let kind_at = |patch: &Field<'a>, version: &str| {
+            let value: &'a Value = patch.value;
+            let found = value[key].as_str()?.strip_prefix(prefix)?;
+            value["kind"].as_str().filter(|_| found == version)
+        };
+        let current: Vec<&str> = patches.iter().filter_map(|it| kind_at(it, "v1beta4")).collect();
+
+        let (superseded, kept): (Vec<_>, Vec<_>) = patches
+            .into_iter()
+            .partition(|patch| kind_at(patch, "v1beta3").is_some_and(|it| current.contains(&it)));
+        for patch in superseded {
+            self.warn_if_set(&patch, "the v1beta4 patch for the same kind applies instead");
+        }
+        kept
     }
 
     fn json_patch(&mut self, operation: &Field<'_>) {
@@ -90,7 +124,9 @@ impl Translation {
     }
 
     fn translate_registration(&mut self, patch: &Field<'_>, scope: Scope<'_>) {
-        self.check_known_keys(patch, "apiVersion kind metadata nodeRegistration skipPhases");
+        let known_keys = "apiVersion kind metadata nodeRegistration skipPhases timeouts";
+        self.check_known_keys(patch, known_keys);
+        self.warn_if_set(&patch.get("timeouts"), "use --wait");
         for phase in self.items(&patch.get("skipPhases")) {
             match phase.value.as_str() {
                 Some("addon/kube-proxy") => self.set("disable", "kube-proxy"),
@@ -100,11 +136,8 @@ impl Translation {
         }
 
         let field = patch.get("nodeRegistration");
-        self.check_known_keys(
-            &field,
-            "kubeletExtraArgs taints name criSocket ignorePreflightErrors",
-        );
-        for key in ["name", "criSocket", "ignorePreflightErrors"] {
+        self.check_known_keys(&field, &format!("kubeletExtraArgs taints {KUBEADM_ONLY}"));
+        for key in KUBEADM_ONLY.split(' ') {
             self.warn_if_set(&field.get(key), "knarr does not run kubeadm");
         }
 

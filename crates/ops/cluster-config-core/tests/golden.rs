@@ -14,7 +14,8 @@ fn read(bytes: &[u8]) -> Translation {
 fn files(script: &str) -> Vec<String> {
     let lines = script.lines().filter(|line| !line.starts_with("=> "));
     let text: String = lines.map(|line| format!("{line}\n")).collect();
-    text.split("---\n").map(str::to_owned).collect()
+    // An indented separator is part of a file.
+    text.split("\n---\n").map(|file| format!("{}\n", file.trim_end())).collect()
 }
 
 fn run(file: &str) -> String {
