@@ -23,6 +23,7 @@ END
     cat >/containerd.toml <<END
 version = 3
 plugins.'io.containerd.cri.v1.images'.pinned_images.sandbox = 'registry.k8s.io/pause:3.10'
+plugins.'io.containerd.cri.v1.runtime'.disable_hugetlb_controller = false
 END
     # Containers inherit this setting, and these limits, which are those of knarr's unit.
     sysctl net.ipv4.ip_forward=1

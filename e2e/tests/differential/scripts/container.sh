@@ -23,8 +23,11 @@ for f in /dev/*; do [ -L $f ] && echo "dev|$f target|$(readlink $f)"; done
 (
     cd /sys/fs/cgroup
     grep -H . memory/memory.*limit_in_bytes memory/memory.swappiness cpu/cpu.shares cpu/cpu.cfs_[pq]* \
-        pids/pids.max devices/devices.list cpuset/cpuset.cpus memory.max memory.min memory.high \
-        memory.swap.max memory.oom.group cpu.max cpu.weight pids.max
+        pids/pids.max devices/devices.list cpuset/cpuset.cpus
+    # On cgroup v2, every file of the container's own cgroup. Counters and PIDs have no stable content.
+    [ -f cgroup.controllers ] && cd ".$(sed -n 's/^0:://p' /proc/self/cgroup)" || exit
+    stat -c '%n mode:%a %u %g' *
+    grep -H . $(ls | grep -vE '\.(stat|numa_stat|current|peak|events|procs|threads)(\.local)?$|^(cpu|io|irq|memory)\.pressure$')
 ) | sed 's/:/|/; s/^/cgroup|/'
 sed -E 's/^[0-9]+:([^:]*):/cgroup|path \1|/' /proc/self/cgroup
 for f in /sys/class/net/lo /sys/class/net/eth0; do
