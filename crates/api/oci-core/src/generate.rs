@@ -226,7 +226,8 @@ fn sysctls(
             '/' => '.',
             other => other,
         };
-        let path: String = name.chars().map(swap).collect();
+        let is_path = name.chars().find(|c| matches!(c, '.' | '/')) == Some('/');
+        let path: String = if is_path { name.clone() } else { name.chars().map(swap).collect() };
         if !descends(&path) {
             return Err(GenerateError::Path(name.clone()));
         }
@@ -379,7 +380,7 @@ fn seccomp(
         _ if security.privileged => Ok(None),
         SecurityProfile::Unconfined => Ok(None),
         SecurityProfile::RuntimeDefault => Ok(Some(runtime_default(bounding))),
-        SecurityProfile::Localhost(path) => serde_json::from_str(local)
+        SecurityProfile::Localhost(path) => Profile::parse(local)
             .map(Some)
             .map_err(|error| GenerateError::Seccomp(format!("{path:?}: {error}"))),
     }

@@ -76,6 +76,18 @@ fn users_and_groups_are_resolved_from_passwd_and_group() {
 }
 
 #[test]
+fn blanks_around_lines_and_group_comments_are_ignored() {
+    let passwd = " web:x:33:34::/srv\r";
+    let group = "a:x:71:web\r\n#b:x:72:web\n c:x:73:web \r\nd:x:74:web\r";
+    let groups = SupplementalGroupsPolicy::Merge;
+    let spec = UserSpec { user: "web:c".into(), additional_gids: Vec::new(), groups };
+
+    let identity = user::resolve(&spec, passwd, group).unwrap();
+    assert_eq!((identity.gid, identity.home.as_str()), (73, "/srv"));
+    assert_eq!(identity.groups, [71, 73, 74]);
+}
+
+#[test]
 fn output_is_split_into_full_and_partial_cri_log_lines() {
     let mut stream = LogStream::new("stdout");
     let mut out = Vec::new();
@@ -111,6 +123,7 @@ fn signal_names_are_parsed_to_numbers() {
     let numbers =
         [Some(15), Some(15), Some(9), Some(3), Some(37), Some(63), None, None, None, None];
     assert_eq!(names.map(signal::number), numbers);
+    assert_eq!(["SIGIOT", "SIGCLD", "poll"].map(signal::number), [6, 17, 29].map(Some));
 }
 
 #[test]
@@ -432,5 +445,48 @@ fn recursive_read_only_mount_must_be_read_only_and_private() {
         let mount = Mount { recursive_read_only: true, readonly, propagation, ..bind("/v") };
         let spec = spec_with(|config| config.mounts = vec![mount]);
         assert_eq!(spec.is_ok(), is_valid, "{readonly} {propagation:?}");
+    }
+}
+
+/// The file names are those of the kernel's hugetlb controller.
+#[test]
+fn huge_page_limit_also_applies_to_reservations() {
+    let hugepage_limits = vec![HugepageLimit { page_size: "2MB".into(), limit: 4 << 20 }];
+    let resources = LinuxContainerResources { hugepage_limits, ..Default::default() };
+    let settings = |is_v1| {
+        let settings = cgroup::huge_pages(&resources, is_v1).into_iter();
+        Vec::from_iter(settings.map(|it| format!("{}={} {}", it.file, it.value, it.optional)))
+    };
+
+    assert_eq!(
+        settings(false),
+        ["hugetlb.2MB.max=4194304 false", "hugetlb.2MB.rsvd.max=4194304 true"]
+    );
+    assert_eq!(
+        settings(true),
+        [
+            "hugetlb.2MB.limit_in_bytes=4194304 false",
+            "hugetlb.2MB.rsvd.limit_in_bytes=4194304 true"
+        ]
+    );
+}
+
+#[test]
+fn unified_setting_is_written_line_by_line() {
+    let unified = [("io.max".into(), "8:0 rbps=1\n8:16 rbps=2\n".into())].into();
+    let settings = cgroup::v2(&LinuxContainerResources { unified, ..Default::default() });
+    assert_eq!(Vec::from_iter(settings.iter().map(|it| &it.value)), ["8:0 rbps=1", "8:16 rbps=2"]);
+}
+
+/// As in sysctl.d(5), the first separator decides.
+#[test]
+fn sysctl_names_may_have_dots_or_slashes() {
+    for name in ["net.ipv4.conf.eth0/1.forwarding", "net/ipv4/conf/eth0.1/forwarding"] {
+        let mut sandbox = PodSandboxConfig::default();
+        sandbox.linux.cgroup_parent = "/pods".into();
+        sandbox.linux.sysctls.insert(name.into(), "1".into());
+
+        let spec = sandbox_spec(&sandbox, "s", NetworkNs::New, None).unwrap();
+        assert!(spec.sysctls.contains_key("net/ipv4/conf/eth0.1/forwarding"), "{name}");
     }
 }
