@@ -140,6 +140,31 @@ fn volume_is_not_handed_to_a_missing_or_smaller_claim() {
 }
 
 #[test]
+fn volume_is_not_handed_to_a_terminating_claim() {
+    let (mut cluster, bound_at) = with_kept_volume();
+    create_claim(&mut cluster, "2Gi");
+    edit(&mut cluster, CLAIM, "", |claim| claim["metadata"]["finalizers"] = json!([FINALIZER]));
+    cluster.send(&ScriptRequest::new(Method::Delete, CLAIM));
+
+    assert_eq!(ask(&mut cluster, "tenant", Method::Post, bound_at), "400");
+    assert!(is_kept(&cluster.get(VOLUME)));
+}
+
+#[test]
+fn volume_is_not_handed_back_after_an_administrator_has_taken_it_over() {
+    for (field, value, state) in [
+        ("/spec/claimRef/name", "other", "Lost"),
+        ("/spec/claimRef/uid", "", "Lost"),
+        ("/spec/persistentVolumeReclaimPolicy", "Retain", "Unmanaged"),
+    ] {
+        let (mut cluster, bound_at) = with_kept_volume();
+        create_claim(&mut cluster, "2Gi");
+        edit(&mut cluster, VOLUME, "", |volume| *volume.pointer_mut(field).unwrap() = value.into());
+        assert_eq!(ask(&mut cluster, "tenant", Method::Post, bound_at), state, "{field}");
+    }
+}
+
+#[test]
 fn volume_is_not_handed_back_once_its_purge_has_begun() {
     let (mut cluster, bound_at) = with_kept_volume();
     create_claim(&mut cluster, "2Gi");
