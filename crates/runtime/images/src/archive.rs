@@ -1,5 +1,6 @@
 //! Image archives, as written by `docker save`, `skopeo copy oci-archive:` and similar tools.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::io::{self, Read};
 use std::path::{Component, Path};
@@ -183,7 +184,9 @@ fn parse<T: DeserializeOwned>(blob: &Blob) -> Result<T, Error> {
 }
 
 fn oci_entries(blobs: &Blobs, index: &Index, platform: &Platform) -> Vec<Entry> {
-    let has_native = index.choose(platform).is_ok_and(|best| best.platform.is_some());
+    let is_native = |entry: &&Descriptor| entry.platform.iter().any(|it| platform.runs(it));
+    let native_names: BTreeSet<Option<&str>> =
+        index.manifests.iter().filter(is_native).map(Descriptor::image_name).collect();
 
     let image = |descriptor: &Descriptor| {
         let image = oci_image(blobs, descriptor, platform, 0);
@@ -192,8 +195,8 @@ fn oci_entries(blobs: &Blobs, index: &Index, platform: &Platform) -> Vec<Entry> 
 
         match descriptor.platform.as_ref().filter(|other| !platform.runs(other)) {
             // The blobs of other platforms may be missing. A variant such as `amd64/v3` is taken
-            // only if the archive has no alternative.
-            Some(other) if has_native || image.is_err() => {
+            // only if the archive has no alternative of that name.
+            Some(other) if native_names.contains(&descriptor.image_name()) || image.is_err() => {
                 let wanted = platform.to_string();
                 Err(ImageError::WrongPlatform { wanted, found: other.to_string() }.into())
             }
@@ -236,12 +239,21 @@ fn oci_image(
         let digest = Some(descriptor.digest.clone());
         found(names.into_iter().collect(), digest, config, layers, platform)
     };
-    match (read(), manifest.foreign_config_type()) {
+    match manifest.foreign_config_type() {
         // Some tools mislabel an image's configuration, so the type alone does not decide.
-        (Ok(image), Some(_)) if !image.layers.is_empty() => Ok(image),
-        (_, Some(media_type)) => Err(EntryError::artifact(media_type)),
-        (image, None) => image,
+        Some(media_type) if !has_image_config(blobs, &manifest) => {
+            Err(EntryError::artifact(media_type))
+        }
+        _ => read(),
     }
+}
+
+/// Whether the configuration lists the manifest's layers, as an image's does.
+fn has_image_config(blobs: &Blobs, manifest: &Manifest) -> bool {
+    let blob = blobs.by_digest(&manifest.config.digest).ok();
+    let config = blob.and_then(|blob| parse::<ImageConfig>(blob).ok());
+    let layers = manifest.layers.len();
+    layers > 0 && config.is_some_and(|config| config.check_layers(layers).is_ok())
 }
 
 fn docker_entries(blobs: &Blobs, images: &[DockerArchiveImage], platform: &Platform) -> Vec<Entry> {

@@ -3,8 +3,7 @@
 //! The stream is untrusted before its digest is verified, and its author may be malicious even
 //! after that. Every path is resolved with the layer's directory as the root, so symbolic links and
 //! absolute paths cannot escape it. A `..` in a name is resolved lexically, and rejected at the
-//! root. A device node gives no access: the store is private, and a container's cgroup decides
-//! which devices it may open.
+//! root.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -26,6 +25,8 @@ const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
 /// Other names with this prefix belong to aufs and are skipped.
 const AUFS: &[u8] = b".wh..wh.";
+/// The character devices that everyone may open: null, zero, full, random, urandom, tty and ptmx.
+const PUBLIC_DEVICES: [(u32, u32); 7] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2)];
 
 fn bad(path: &Path, why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", path.display()))
@@ -324,8 +325,10 @@ fn add_dir(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> io::Result<()> {
     set_metadata(&dir, entry)
 }
 
-/// Creates a device node without opening it. It is skipped where that is not permitted, as in a
-/// user namespace.
+/// Creates the node of a public device, unless that is not permitted, as in a user namespace.
+///
+/// Other devices are skipped. A user of the machine with the container's user ID could open them
+/// through `/proc/PID/root`, where the container's device rules do not apply.
 fn add_device(
     parent: &OwnedFd,
     name: &OsStr,
@@ -333,6 +336,10 @@ fn add_device(
     kind: FileType,
     number: Dev,
 ) -> io::Result<()> {
+    let numbers = (rustix::fs::major(number), rustix::fs::minor(number));
+    if kind != FileType::CharacterDevice || !PUBLIC_DEVICES.contains(&numbers) {
+        return Ok(());
+    }
     match rustix::fs::mknodat(parent, name, kind, Mode::empty(), number) {
         Err(Errno::PERM) => return Ok(()),
         created => created?,

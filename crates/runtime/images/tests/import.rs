@@ -41,7 +41,7 @@ fn tar_of(rows: &[Row<'_>]) -> Vec<u8> {
         header.set_uid(7);
         header.set_gid(8);
         header.set_device_major(1).unwrap();
-        header.set_device_minor(1).unwrap();
+        header.set_device_minor(if *name == "mem" { 1 } else { 3 }).unwrap();
         header.set_cksum();
 
         out.append(&header, data.as_bytes()).unwrap();
@@ -234,9 +234,10 @@ fn whiteouts_and_replaced_entries_convert_to_overlayfs_format() {
 }
 
 #[test]
-fn device_nodes_are_unpacked_into_a_private_store_and_survive_an_export() {
+fn only_public_device_nodes_are_unpacked_and_survive_an_export() {
     let original = fixture();
-    let layer = tar_of(&[(tar::EntryType::Char, "char", ""), (tar::EntryType::Block, "disk", "")]);
+    let (character, block) = (tar::EntryType::Char, tar::EntryType::Block);
+    let layer = tar_of(&[(character, "null", ""), (character, "mem", ""), (block, "disk", "")]);
     original.store.import(docker("a", &[layer]).as_slice()).unwrap();
 
     let mut archive = Vec::new();
@@ -245,11 +246,11 @@ fn device_nodes_are_unpacked_into_a_private_store_and_survive_an_export() {
     copy.store.import(archive.as_slice()).unwrap();
 
     for fixture in [original, copy] {
-        for (name, mode) in [("char", 0o020_644), ("disk", 0o060_644)] {
-            let node = fs::symlink_metadata(fixture.top_layer("a").join(name)).unwrap();
-            assert_eq!((node.mode(), node.uid(), node.gid()), (mode, 7, 8));
-            assert_eq!((node.rdev(), node.mtime()), (rustix::fs::makedev(1, 1), 1_000_000));
-        }
+        let top = fixture.top_layer("a");
+        let node = fs::symlink_metadata(top.join("null")).unwrap();
+        assert_eq!((node.mode(), node.uid(), node.gid()), (0o020_644, 7, 8));
+        assert_eq!((node.rdev(), node.mtime()), (rustix::fs::makedev(1, 3), 1_000_000));
+        assert!(!top.join("mem").exists() && !top.join("disk").exists());
         assert_eq!(fs::metadata(fixture.dir.path().join("store")).unwrap().mode() & 0o777, 0o700);
     }
 }
@@ -612,8 +613,11 @@ fn newer_cpu_variant_is_imported_only_without_the_baseline() {
     let baseline = labelled(layout.image("baseline", &architecture), &architecture, "");
     let newer = labelled(layout.image("newer", &architecture), &architecture, "v9");
 
+    let mut other_image = baseline.clone();
+    other_image["annotations"] = json!({"io.containerd.image.name": "other:1"});
+
     for (entries, file) in
-        [(json!([baseline, newer.clone()]), "baseline"), (json!([newer]), "newer")]
+        [(json!([baseline, newer.clone()]), "baseline"), (json!([other_image, newer]), "newer")]
     {
         fixture.store.import(layout.archive(&entries).as_slice()).unwrap();
         assert!(fixture.top_layer("app:1").join(file).exists(), "{file}");
@@ -626,12 +630,17 @@ fn archive_without_images_or_with_a_damaged_one_is_refused() {
     let mut layout = Layout::default();
     let image = layout.image("native", &native_architecture());
     let absent = Layout::default().image("absent", &native_architecture());
+    let layer = tar_of(&[(FILE, "lost", "")]);
+    let config = config_of(std::slice::from_ref(&layer));
+    let mislabelled = layout.manifest(("application/json", &config), (LAYER, &layer));
+    layout.0.retain(|(_, bytes)| *bytes != layer);
 
     for (archive, expected) in [
         (layout.archive(&Value::Null), "it lists no image"),
         (layout.archive(&json!([])), "it lists no image"),
         (files(&[("manifest.json", b"[]")]), "it lists no image"),
-        (layout.archive(&json!([image, absent])), "is missing"),
+        (layout.archive(&json!([image.clone(), absent])), "is missing"),
+        (layout.archive(&json!([image, mislabelled])), "is missing"),
     ] {
         let error = fixture.store.import(archive.as_slice()).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
