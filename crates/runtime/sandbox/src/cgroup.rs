@@ -207,6 +207,12 @@ impl Hierarchies {
                 }
                 result => result,
             })?;
+
+            // systemd creates a slice before this call, and never enables `hugetlb` for it.
+            let has_huge_pages = resources.hugepage_limits.iter().any(|size| size.limit > 0);
+            if has_huge_pages && self.v1_dir("hugetlb", path).is_none() && !self.is_unprivileged {
+                subtree_control::enable_above(point, &under(point, path))?;
+            }
         }
 
         self.update(path, resources)?;

@@ -583,10 +583,29 @@ fn hugepage_limit_is_written_to_the_cgroup() {
     fixture.finish();
 }
 
+#[test]
+fn huge_page_limit_applies_to_a_cgroup_that_systemd_has_created() {
+    let hierarchies = Hierarchies::detect().unwrap();
+    let root = if hierarchies.is_unified() { "/sys/fs/cgroup" } else { "/sys/fs/cgroup/unified" };
+    let parent = format!("/knarr-test-{}.slice", std::process::id());
+    let group = format!("{parent}/pod.slice");
+    fs::create_dir_all(format!("{root}{group}")).unwrap();
+
+    let hugepage_limits = vec![HugepageLimit { page_size: "2MB".into(), limit: 4 << 20 }];
+    let resources = LinuxContainerResources { hugepage_limits, ..Default::default() };
+    let created = hierarchies.create(&group, &resources, &[]);
+    let limit = fs::read_to_string(format!("{root}{group}/hugetlb.2MB.max"));
+    hierarchies.remove(&parent).unwrap();
+
+    created.unwrap();
+    assert_eq!(limit.unwrap(), "4194304\n");
+}
+
 /// The probe maps 4 MiB of huge pages and falls back if that fails, as PostgreSQL does.
 #[test]
 #[ignore = "reserves huge pages on the machine"]
 fn mapping_beyond_the_huge_page_limit_fails_instead_of_raising_sigbus() {
+    let previous = fs::read("/proc/sys/vm/nr_hugepages").unwrap();
     fs::write("/proc/sys/vm/nr_hugepages", "2").unwrap();
     let limits = |limit| vec![HugepageLimit { page_size: "2MB".into(), limit }];
 
@@ -606,7 +625,7 @@ fn mapping_beyond_the_huge_page_limit_fails_instead_of_raising_sigbus() {
         assert_eq!((status.exit_code, out.as_str()), (0, expected));
         fixture.finish();
     }
-    fs::write("/proc/sys/vm/nr_hugepages", "0").unwrap();
+    fs::write("/proc/sys/vm/nr_hugepages", previous).unwrap();
 }
 
 #[test]

@@ -65,8 +65,18 @@ pub(crate) fn limits(pod: &Pod, container: &Container, resources: &[String]) -> 
 /// the files that exited containers have left in its volumes.
 #[must_use]
 pub fn pod_limits(pod: &Pod, resources: &[String]) -> Vec<HugepageLimit> {
-    let totals = pod.spec.as_ref().map(|spec| PodTotals::new(spec).limits).unwrap_or_default();
-    resources.iter().filter_map(|name| cgroup_limit(name, totals.get(name))).collect()
+    let totals = pod.spec.as_ref().map(PodTotals::new);
+    // Only the requests always include the overhead of a RuntimeClass.
+    let total = |name: &String| {
+        let totals = totals.as_ref()?;
+        totals
+            .requests
+            .get(name)
+            .into_iter()
+            .chain(totals.limits.get(name))
+            .max_by_key(|it| it.value())
+    };
+    resources.iter().filter_map(|name| cgroup_limit(name, total(name))).collect()
 }
 
 /// The hugetlb limits of the cgroup of all Pods: the node's capacity.
@@ -170,16 +180,17 @@ mod tests {
     }
 
     #[test]
-    fn pod_cgroup_is_limited_to_the_total_of_its_containers() {
+    fn pod_cgroup_is_limited_to_the_total_of_its_containers_and_overhead() {
         let container =
             |amount| json!({"name": "c", "resources": {"limits": {"hugepages-2Mi": amount}}});
         let spec = json!({"containers": [container("2Mi"), container("4Mi")],
-            "initContainers": [container("4Mi")]});
+            "initContainers": [container("4Mi")], "overhead": {"hugepages-32Mi": "32Mi"}});
         let pod = knarr_json_core::from_value(json!({"spec": spec})).expect("a Pod");
 
-        let sizes = ["hugepages-1Gi", "hugepages-2Mi"].map(str::to_owned);
-        let limits = pod_limits(&pod, &sizes).into_iter().map(|it| (it.page_size, it.limit));
-        assert_eq!(Vec::from_iter(limits), [("1GB".to_owned(), 0), ("2MB".to_owned(), 6 << 20)]);
+        let sizes = ["hugepages-1Gi", "hugepages-2Mi", "hugepages-32Mi"].map(str::to_owned);
+        let limits = pod_limits(&pod, &sizes);
+        let limits = Vec::from_iter(limits.iter().map(|it| (it.page_size.as_str(), it.limit)));
+        assert_eq!(limits, [("1GB", 0), ("2MB", 6 << 20), ("32MB", 32 << 20)]);
     }
 
     #[test]

@@ -55,6 +55,15 @@ pub(super) fn enable(root: &Path, group: &Path) -> io::Result<()> {
     evacuate(group).and_then(|()| write(group, '+', &wanted))
 }
 
+/// Enables the wanted controllers in each ancestor of `group`, from the mount point `root` down.
+pub(super) fn enable_above(root: &Path, group: &Path) -> io::Result<()> {
+    let Some(parent) = group.parent().filter(|parent| parent.starts_with(root)) else {
+        return Ok(());
+    };
+    enable_above(root, parent)?;
+    enable(root, parent)
+}
+
 /// Changes all controllers in one write, so that a refusal changes nothing.
 fn write(group: &Path, sign: char, controllers: &[String]) -> io::Result<()> {
     let change: Vec<String> = controllers.iter().map(|name| format!("{sign}{name}")).collect();
