@@ -302,7 +302,8 @@ impl Profile {
     }
 
     /// Parses a `Localhost` profile. As in runc and crun, a rule with several conditions on one
-    /// argument becomes a rule for each of its conditions.
+    /// argument becomes a rule for each of its conditions. A range stays one rule, because its
+    /// bounds as alternatives would match every value.
     ///
     /// # Errors
     /// The text is not a profile.
@@ -316,11 +317,21 @@ impl Profile {
 impl Rule {
     fn alternatives(mut self) -> Vec<Self> {
         let arguments: BTreeSet<u32> = self.args.iter().map(|condition| condition.index).collect();
-        if arguments.len() == self.args.len() {
+        if arguments.len() == self.args.len() || self.has_range() {
             return alloc::vec![self];
         }
         let conditions = core::mem::take(&mut self.args).into_iter();
         conditions.map(|condition| Self { args: alloc::vec![condition], ..self.clone() }).collect()
+    }
+
+    fn has_range(&self) -> bool {
+        let with = |operators: [Operator; 2]| {
+            self.args.iter().filter(move |condition| operators.contains(&condition.op))
+        };
+        with([Operator::Greater, Operator::GreaterOrEqual]).any(|lower| {
+            with([Operator::Less, Operator::LessOrEqual])
+                .any(|upper| upper.index == lower.index && lower.value <= upper.value)
+        })
     }
 }
 

@@ -242,6 +242,16 @@ fn conditions_on_the_same_argument_are_alternatives() {
 }
 
 #[test]
+fn bounds_of_a_range_must_both_match() {
+    let text = r#"{"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [{"names": ["socket"],
+        "action": "SCMP_ACT_ALLOW", "args": [{"index": 0, "value": 2, "op": "SCMP_CMP_GE"},
+        {"index": 0, "value": 10, "op": "SCMP_CMP_LE"}]}]}"#;
+    let program = Profile::parse(text).unwrap().compile(Arch::X86_64);
+    let socket = |family| run(&program, 41, X86_64, [family, 0, 0, 0, 0, 0]);
+    assert_eq!([1, 2, 10, 38].map(socket), [EPERM, ALLOW, ALLOW, EPERM]);
+}
+
+#[test]
 fn profile_without_flags_is_loaded_with_spec_allow() {
     assert_eq!(runtime_default(0).flag_bits(), 4);
     let logging = r#"{"defaultAction": "SCMP_ACT_LOG", "flags": ["SECCOMP_FILTER_FLAG_LOG"]}"#;
