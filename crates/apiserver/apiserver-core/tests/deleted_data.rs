@@ -238,6 +238,9 @@ fn reveals(
     }
 }
 
+/// A target, what it reveals, and the rights that reveal as much of a live namespace.
+type Door<'a> = (String, &'a str, &'a [(&'a str, &'a str)]);
+
 #[test]
 fn no_pair_of_built_in_roles_reaches_more_of_an_earlier_namespace_than_of_a_live_one() {
     let mut cluster = cluster_with_users();
@@ -265,8 +268,7 @@ fn no_pair_of_built_in_roles_reaches_more_of_an_earlier_namespace_than_of_a_live
     let [get, list, watch] = ["get", "list", "watch"].map(|verb| (verb, "secrets"));
     let [get_claims, create_claims] =
         ["get", "create"].map(|verb| (verb, "persistentvolumeclaims"));
-    // The target, what it reveals, and the rights that reveal as much of a live namespace.
-    let reads: [(String, &str, &[(&str, &str)]); 10] = [
+    let reads: [Door<'_>; 10] = [
         (format!("/at/{at}{secrets}/former"), "former", &[get]),
         (format!("/at/{at}{secrets}"), "former", &[list]),
         (format!("{secrets}?resourceVersion={at}&resourceVersionMatch=Exact"), "former", &[list]),
