@@ -76,6 +76,8 @@ impl Drop for Agent {
 /// A cluster of one node.
 struct Fixture {
     client: Client,
+    /// The client of the user `guest`, who has no role yet.
+    guest: Client,
     store: Store,
     runtime: Arc<FakeRuntime>,
     agent: Agent,
@@ -113,7 +115,7 @@ impl Fixture {
     async fn configured(change: impl FnOnce(&mut NodeConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::load_or_create(&dir.path().join("pki")).unwrap();
-        let (client, store) = api_server(&authority).await;
+        let (client, guest, store) = api_server(&authority).await;
         let mut config = NodeConfig {
             stop_pods: None,
             tunnel_servers: None,
@@ -177,7 +179,7 @@ impl Fixture {
         let runtime = Arc::new(FakeRuntime::default());
         std::fs::create_dir(dir.path().join("manifests")).unwrap();
         let agent = Agent::start(config.clone(), runtime.clone(), client.clone());
-        Self { client, store, runtime, agent, config, dir }
+        Self { client, guest, store, runtime, agent, config, dir }
     }
 
     /// Kills the agent and starts another.
@@ -235,7 +237,7 @@ impl Fixture {
     }
 }
 
-async fn api_server(authority: &Authority) -> (Client, Store) {
+async fn api_server(authority: &Authority) -> (Client, Client, Store) {
     let disk = Arc::new(SimDisk::default());
     let clock = Arc::new(SimClock::default());
     let store = Store::open(disk, clock, StoreConfig::default()).unwrap();
@@ -244,10 +246,10 @@ async fn api_server(authority: &Authority) -> (Client, Store) {
     let server =
         Server::new(store.clone(), credentials, ServerConfig::new(pipeline)).await.unwrap();
     server.bootstrap().await.unwrap();
-    let client = server.client(User::new("system:apiserver", &["system:masters"]));
+    let client = server.clone().client(User::new("system:apiserver", &["system:masters"]));
     let account = json!({"metadata": {"name": "default"}});
     client.create(ACCOUNTS, "default", &account).await.unwrap();
-    (client, store)
+    (client, server.client(User::new("guest", &[])), store)
 }
 
 #[tokio::test]

@@ -63,3 +63,38 @@ async fn only_released_and_absent_volumes_are_removed() {
         assert_eq!(volumes.join(name).join("data").exists(), !unwanted.contains(&name), "{name}");
     }
 }
+
+#[tokio::test]
+async fn volume_that_cannot_be_read_is_not_removed() {
+    let mut fixture = Fixture::new().await;
+    fixture.node_says(|status| status["conditions"].as_array().map(drop)).await;
+    let role = json!({"metadata": {"name": "guest"}, "rules": [
+        {"apiGroups": ["*"], "resources": ["*"],
+            "verbs": ["list", "watch", "create", "patch", "update"]},
+        {"apiGroups": ["*"], "resources": ["nodes", "leases"], "verbs": ["get"]}]});
+    let binding = json!({"metadata": {"name": "guest"},
+        "roleRef": {"kind": "ClusterRole", "name": "guest"},
+        "subjects": [{"kind": "User", "name": "guest"}]});
+    for (plural, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
+        let resource = Resource::new("rbac.authorization.k8s.io/v1", plural);
+        fixture.client.create(resource, "", &object).await.unwrap();
+    }
+    fixture.agent =
+        Agent::start(fixture.config.clone(), fixture.runtime.clone(), fixture.guest.clone());
+
+    let volume = fixture.config.state_dir.join("volumes/pvc-a");
+    fs::create_dir_all(&volume).unwrap();
+    // The node drops the invalid name, which shows that it has read the list.
+    let requests = "pvc-a,../invalid";
+    let node = ObjectKey::new("", "node");
+    let patch = json!({"metadata": {"annotations": {LOCAL_VOLUMES_RELEASED: requests}}});
+    fixture.client.patch(NODES, &node, "", PatchType::Merge, &patch).await.unwrap();
+
+    let remaining = async || {
+        let node = fixture.client.get(NODES, &node).await.unwrap();
+        node["metadata"]["annotations"][LOCAL_VOLUMES_RELEASED].clone()
+    };
+    eventually!("the node has answered", remaining().await != requests);
+    assert_eq!(remaining().await, "pvc-a");
+    assert!(volume.exists());
+}
