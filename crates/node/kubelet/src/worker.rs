@@ -343,13 +343,8 @@ impl Worker {
                 None
             }
             Action::Kill { id, name, grace, after } => {
-                let stop = Stop {
-                    id: id.clone(),
-                    name: name.clone(),
-                    grace: Duration::from_secs(*grace),
-                    after: after.clone(),
-                    hook: None,
-                };
+                let (id, name, after) = (id.clone(), name.clone(), after.clone());
+                let stop = Stop { id, name, grace: Duration::from_secs(*grace), after, hook: None };
                 self.tasks.stop(self.lifecycle(pod, observed), stop);
                 None
             }

@@ -187,7 +187,7 @@ impl Plan {
         self.steps.is_empty()
     }
 
-    /// Whether the target is a Namespace or CRD, and is deleted. All other steps are then deletions.
+    /// Whether the target is a Namespace or CRD that is deleted. All steps are then deletions.
     pub(crate) fn deletes_container(&self) -> bool {
         let is_deleted = |step: &Step| step.object == self.target && step.stage == Stage::Deletion;
         Stage::of(&self.target) == Stage::Container && self.steps.iter().any(is_deleted)

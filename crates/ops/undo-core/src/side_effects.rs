@@ -26,8 +26,8 @@ const RECLAIMS_VOLUME: &str =
     "its claim is deleted, so that would delete its data; undo the claim's deletion first";
 const SCALES_DOWN: &str = "that would scale it down and, with whenScaled: Delete, delete claims; \
     use `kubectl scale` if you want that";
-const AUTOSCALES: &str = "that would scale its StatefulSet down and, with whenScaled: Delete, delete \
-    claims; use `kubectl edit` if you want that";
+const AUTOSCALES: &str = "that would scale its StatefulSet down and, with whenScaled: Delete, \
+    delete claims; use `kubectl edit` if you want that";
 const ADOPTS: &str = "it would adopt Pods beyond its replicas and, with whenScaled: Delete, delete \
     claims; undo its deletion instead, or delete those Pods first";
 

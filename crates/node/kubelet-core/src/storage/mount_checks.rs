@@ -42,7 +42,7 @@ pub fn mounted_before(
     names
 }
 
-/// The PersistentVolumes that a Pod is about to mount for the first time, by their names in the Pod.
+/// The PersistentVolumes that a Pod is about to mount for the first time, by its names for them.
 pub struct NewVolumes<'a>(BTreeMap<&'a str, &'a Value>);
 
 impl<'a> NewVolumes<'a> {
