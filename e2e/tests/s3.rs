@@ -76,7 +76,8 @@ fn part_size_fits_large_volumes() {
         const SIZE: u64 = 160 << 30;
         let storage = Storage::start(machine, &["stall-part"]);
         fs::write(volume(machine, "pvc-a").join("rows"), noise(30 << 20)).unwrap();
-        File::create(volume(machine, "pvc-b").join("sparse")).unwrap().set_len(SIZE).unwrap();
+        // A hole counts as a 64th of its size.
+        File::create(volume(machine, "pvc-b").join("sparse")).unwrap().set_len(64 * SIZE).unwrap();
 
         let mut command = storage.command("backup --volumes-only s3://bucket/a @root");
         let _backup = Running::start("backup", &mut command);
