@@ -55,6 +55,12 @@ impl HeldRollout {
         }
 
         let is_first = Object(live).metadata().annotation(PHASE) == Some(EARLIER_TEMPLATE);
+        let status = StatefulSet(live).status();
+        let is_current = status.current_revision() == status.update_revision();
+        if is_first && self.template.is_some() && !is_current {
+            return wait("its former Pods are still terminating");
+        }
+
         let pods = former.pods();
         if !is_first && current.pods().existing < pods.existing.min(pods.desired) {
             return wait("it keeps a temporary partition until its Pods exist; see `knarr why`");

@@ -304,14 +304,18 @@ fn for_scale_up(
         return Some(Versions::Proportions(sets));
     }
 
+    // The controller forgets the earlier version as soon as the last Pod has gone.
+    if live.replicas() == 0 {
+        return by_replay(earlier, then, None);
+    }
     if is_remembered(earlier, live) {
         return Some(Versions::Template);
     }
+
     let current = StatefulSet(live.object).status().current_revision();
     // Another template would replace the Pods that still run.
-    let is_empty = live.replicas() == 0 && live.pods().existing == 0;
-    let is_safe = is_empty || earlier.in_use().iter().all(|version| *version == current);
-    by_replay(earlier, then, (!is_empty).then_some(current)).filter(|_| is_safe)
+    let is_safe = earlier.in_use().iter().all(|version| *version == current);
+    by_replay(earlier, then, Some(current)).filter(|_| is_safe)
 }
 
 /// Whether the Pods that a StatefulSet lacks would get their earlier versions by themselves.

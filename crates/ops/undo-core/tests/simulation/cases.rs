@@ -172,6 +172,22 @@ fn replay_that_is_resumed_does_not_scale_down_and_delete_claims() {
 }
 
 #[test]
+fn held_version_comes_back_if_its_last_pod_ends_after_the_preview() {
+    for db_rollout in [Rollout::HeldBack, Rollout::OnDelete] {
+        let (mut world, before) = with(Application { db_rollout, ..Application::plain() });
+        world.patch(DB, json!({"spec": {"replicas": 0}}));
+        let plan = world.plan_last_change(Options::default()).unwrap();
+        world.settle();
+
+        let began = world.revision();
+        assert!(world.execute(&plan).is_undone());
+        world.settle();
+        before.assert_nothing_else_started(&world, began);
+        assert_eq!(State::of(&mut world), before);
+    }
+}
+
+#[test]
 fn incomplete_rollouts_come_back_as_they_stood() {
     for (db_rollout, web_rollout) in [
         (Rollout::HeldBack, Rollout::Stuck),

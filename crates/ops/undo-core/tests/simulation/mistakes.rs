@@ -134,7 +134,12 @@ fn run(seed: u64) -> Option<bool> {
     Log.line(format_args!("{app:?} {mistake:?}"));
     let target = mistake.make(&mut world, &app).filter(|_| world.random.one_in(2));
     // Some users notice at once. A Pod with the bad image would then seem to be the undo's.
-    if !world.random.one_in(4) || matches!(mistake, Mistake::BadDatabaseImage) {
+    // A stuck rollout that is scaled down moves on to the Pods that are left.
+    let spreads_bad_image = matches!(
+        (mistake, app.db_rollout),
+        (Mistake::BadDatabaseImage, _) | (Mistake::ScaleDatabaseDown, Rollout::Stuck)
+    );
+    if !world.random.one_in(4) || spreads_bad_image {
         world.settle();
     }
     let edited = let_others_edit(&mut world);
