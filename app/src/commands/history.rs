@@ -9,7 +9,7 @@ use knarr_process::output::{Format, print_line};
 
 use super::why::ClusterFlags;
 
-/// How many writes beyond `--limit` are read to complete the oldest change.
+/// The most writes that are read past `--limit`, so that the oldest change is shown whole.
 const MAX_REST: usize = 200;
 
 /// Flags of `knarr history`.

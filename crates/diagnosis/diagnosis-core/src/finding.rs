@@ -112,6 +112,11 @@ impl Finding {
         self.first_cause().map_or(self, Self::cause)
     }
 
+    /// Itself, and the findings on the way to [`Self::cause`].
+    pub(crate) fn chain(&self) -> impl Iterator<Item = &Self> {
+        core::iter::successors(Some(self), |it| it.first_cause())
+    }
+
     /// The next finding on the way to [`Self::cause`].
     pub(crate) fn first_cause(&self) -> Option<&Self> {
         let mut next = self.causes.iter().filter(|it| it.code.role() != Role::Detail);

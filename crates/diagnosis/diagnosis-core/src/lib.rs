@@ -204,7 +204,7 @@ fn explainer_for(resource: &str) -> Option<Explainer> {
     Some(*explainer)
 }
 
-/// What is not checked for an object; empty if there is nothing to note.
+/// A note on what `why` cannot check about an object; empty if it needs none.
 fn limitation_for(resource: &str, object: &Object<'_>, cluster: &Snapshot) -> &'static str {
     let is_moot = match resource {
         "jobs.batch" => object.condition_is("Complete", ConditionStatus::True).is_some(),

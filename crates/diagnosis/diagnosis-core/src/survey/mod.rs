@@ -1,6 +1,7 @@
 //! Diagnoses many objects, and groups their problems by cause.
 
 mod harm;
+mod repeats;
 pub mod sample;
 mod scan;
 mod selection;
@@ -143,9 +144,8 @@ fn branches(finding: &Finding) -> Vec<Finding> {
 /// The part of a branch that the object at fault has as its own finding. A Service leads to its
 /// workload, and a client to the Service that it needs.
 fn origin(branch: &Finding) -> &Finding {
-    let chain = core::iter::successors(Some(branch), |it| it.first_cause());
     let is_link = |code| matches!(code, Code::DependencyUnavailable | Code::SelectorMatchesNothing);
-    let linked = chain.skip_while(|it| !is_link(it.code));
+    let linked = branch.chain().skip_while(|it| !is_link(it.code));
     linked
         .filter(|it| it.code.role() == Role::Symptom && !it.objects.is_empty())
         .last()

@@ -64,6 +64,8 @@ impl Selection<'_> {
             return Err(format!("no object matches the selector {selector}").into());
         }
 
+        survey.merge_repeats();
+
         // A scan names the kinds that it may not read.
         let refusals = cluster.take_refusals();
         if !is_scan {
