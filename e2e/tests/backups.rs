@@ -29,7 +29,7 @@ spec:
   volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
 ";
 
-const ENCRYPTION: &str = "\
+pub const ENCRYPTION: &str = "\
 apiVersion: apiserver.config.k8s.io/v1
 kind: EncryptionConfiguration
 resources:
@@ -39,7 +39,7 @@ resources:
   - identity: {}
 ";
 
-fn server(machine: &Machine, flags: &str) -> Running {
+pub fn server(machine: &Machine, flags: &str) -> Running {
     let server =
         machine.start(&format!("server @data @kubeconfig --bind-address 127.0.0.1 {flags}"));
     server.line("Ready", |line| line.starts_with("Ready"));
@@ -151,11 +151,7 @@ fn encrypted_backup_restores_cluster_and_volumes_on_an_empty_host() {
         fs::write(machine.path("passphrase"), "correct horse\n").unwrap();
         let secret = "@all.knarr @data @root --passphrase-file @passphrase";
         let backup = machine.knarr(&format!("backup --volumes {secret}"));
-        assert!(
-            backup.err.contains("not as a snapshot")
-                && !backup.err.contains("missing from the backup"),
-            "{backup}"
-        );
+        assert_eq!(backup.err, "");
         assert!(fs::read(machine.path("all.knarr")).unwrap().starts_with(b"age-encryption.org"));
         let volume = machine.value("pvc/data", ".spec.volumeName");
         let effect = machine.knarr("restore --in-place --dry-run @early.knarr @data").success();
@@ -227,7 +223,7 @@ fn scheduled_backup_includes_volumes_and_exports_its_warnings() {
 }
 
 #[test]
-fn no_scheduled_backup_is_pruned_while_a_volume_is_absent() {
+fn last_copy_of_an_absent_volume_is_not_pruned() {
     alone(|machine| {
         let mut first = machine.up();
         machine.import("busybox");

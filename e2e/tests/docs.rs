@@ -243,7 +243,9 @@ fn security_page_commands_succeed() {
 
 #[test]
 fn storage_page_commands_succeed() {
-    alone(|machine| follow(machine, &["workloads/storage", "workloads/csi"]));
+    alone(|machine| {
+        follow(machine, &["workloads/storage", "workloads/snapshots", "workloads/csi"])
+    });
 }
 
 #[test]

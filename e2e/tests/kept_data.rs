@@ -28,9 +28,8 @@ fn run_on_volume(machine: &Machine, command: &str) {
 fn delete_claim(machine: &Machine) -> String {
     let volume = machine.value("pvc/data", ".spec.volumeName");
     machine.kubectl("delete pvc data");
-    eventually(PATIENCE, "the volume is kept", || {
-        machine.knarr("volumes list @data").success().contains(&volume)
-    });
+    machine.kubectl(&format!("wait pv/{volume} --for=delete --timeout=120s"));
+    assert!(machine.knarr("volumes list @data").success().contains(&volume));
     volume
 }
 
@@ -86,7 +85,7 @@ fn kept_volumes_are_purged_for_space_on_request_and_with_the_history() {
             delete_claim(machine)
         });
         let expect_purge = |volume: &str, remaining: usize| {
-            machine.kubectl(&format!("wait pv/{volume} --for=delete --timeout=120s"));
+            machine.kubectl(&format!("wait keptvolume/{volume} --for=delete --timeout=120s"));
             assert!(!machine.path(VOLUMES).join(volume).exists());
             let list = machine.knarr("volumes list @data").success();
             assert_eq!(list.matches("default/data").count(), remaining, "{list}");

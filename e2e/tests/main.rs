@@ -97,6 +97,7 @@ mod scheduling;
 mod service;
 mod services;
 mod sites;
+mod snapshots;
 mod startup;
 mod static_pods;
 mod stock_host;

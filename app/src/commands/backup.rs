@@ -1,7 +1,7 @@
 //! `knarr backup`: saves a control plane's state, keys, tokens and configuration, and optionally
 //! local volumes, in one file. It reads only durable state, so the server may be running.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -13,11 +13,14 @@ use knarr_backup::encryption::encrypted;
 use knarr_backup::format::{CONFIGURATION, FILES, HISTORY, KEPT, Manifest, STATE, Volume, Writer};
 use knarr_backup::history;
 use knarr_backup::in_place::effect;
+use knarr_backup::nodes::Nodes;
+use knarr_backup::retention::Copy;
 use knarr_backup::s3::Object;
-use knarr_backup::volumes;
+use knarr_backup::volumes::{self, Saved, Saver};
 use knarr_backup::warnings::{Reason, Warnings};
 use knarr_config::backup::{EncryptFlags, S3Flags};
 use knarr_json_core::Value;
+use knarr_kubeconfig::Kubeconfig;
 use knarr_os::clock::now;
 use knarr_os::paths::NodePaths;
 use knarr_pod_api_core::local_volumes::is_local_path;
@@ -30,6 +33,7 @@ use knarr_views_core::{PersistentVolume, PersistentVolumePhase};
 
 use crate::commands::images::progress::Bar;
 
+const KEPT_VOLUMES: &str = "/registry/storage.knarr.io/keptvolumes/";
 const PERSISTENT_VOLUMES: &str = "/registry/persistentvolumes/";
 /// How many PersistentVolumes are named in a warning.
 const MAX_NAMED: usize = 10;
@@ -51,16 +55,21 @@ pub(crate) struct BackupFlags {
     history: bool,
     /// Include this machine's local volumes.
     ///
-    /// This is a file-by-file copy, not a snapshot: it is consistent only if nothing writes to the
-    /// volumes meanwhile.
+    /// They are read from snapshots, which pause their Pods briefly.
     #[arg(long)]
     volumes: bool,
+    /// Include the local volumes of all nodes. The control plane must be running.
+    #[arg(long)]
+    all_volumes: bool,
     /// Back up only the local volumes, as on a node without a control plane.
     #[arg(long, conflicts_with = "history")]
     volumes_only: bool,
     /// Print the manifest's warnings as JSON instead of a summary, for the server's schedule.
     #[arg(long, hide = true)]
     print_warnings: bool,
+    /// Then print what it has of each volume, as JSON.
+    #[arg(long, hide = true, requires = "print_warnings")]
+    print_copies: bool,
     #[command(flatten)]
     encryption: EncryptFlags,
     #[command(flatten)]
@@ -91,7 +100,7 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
     let encryptor = flags.encryption.encryptor()?;
     let is_encrypted = encryptor.is_some();
     let past = if flags.volumes_only { None } else { Some(open_store(&flags.data_dir)?) };
-    let volumes = find_volumes(flags)?;
+    let volumes = Sources::find(flags)?;
 
     let write_archive = |out: &mut dyn Write| {
         let mut out = Bar::new("Writing", None).meter(out);
@@ -101,7 +110,7 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
     let written = match flags.s3.object(&flags.file)? {
         Some(object) => {
             let spare = flags.s3.object(&flags.file)?;
-            let size = expected_size(flags, &volumes);
+            let size = volumes.expected_size(&flags.root_dir);
             size.and_then(|size| upload(object, spare, size, write_archive))
         }
         None if is_stdout => write_archive(&mut BufWriter::new(io::stdout().lock())),
@@ -109,14 +118,8 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
     };
     let saved = written.map_err(|error| Fatal(format!("failed to write {name}: {error}")))?;
 
-    if !saved.volumes.is_empty() {
-        eprintln!(
-            "Volumes were copied file by file, not as a snapshot: a volume is consistent only if \
-             nothing wrote to it meanwhile."
-        );
-    }
     saved.warnings.paragraphs().for_each(|paragraph| eprintln!("knarr: {paragraph}"));
-    if let Some(past) = past.as_ref().filter(|_| flags.volumes) {
+    if let Some(past) = past.as_ref().filter(|_| flags.volumes || flags.all_volumes) {
         warn_of_missing_volumes(past, &saved.volumes)?;
     }
 
@@ -127,13 +130,88 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
         true => println!("{}", serde_json::json!(saved.warnings)),
         false => println!("{name}: {}", summarize(flags, past.as_ref(), &saved, is_encrypted)),
     }
+    if let Some(past) = past.as_ref().filter(|_| flags.print_copies) {
+        println!("{}", serde_json::json!(copies(past, &saved)?));
+    }
     Ok(())
 }
 
-/// The outcome of writing a backup.
-struct Saved {
-    volumes: Vec<Volume>,
-    warnings: Warnings,
+/// What a backup has of each volume that exists.
+fn copies(past: &Past, saved: &Saved) -> Result<BTreeMap<String, Copy>, Fatal> {
+    // Only the keys can be read if the objects are encrypted.
+    let mut copies = BTreeMap::new();
+    for prefix in [PERSISTENT_VOLUMES, KEPT_VOLUMES] {
+        for kv in past.state(&KeyRange::prefix(prefix), past.newest())?.kvs {
+            let name = String::from_utf8_lossy(&kv.key[prefix.len()..]);
+            copies.insert(name.into_owned(), Copy::Unrequested);
+        }
+    }
+
+    let missing = saved.warnings.missing_volumes().map(|name| (name, Copy::Missing));
+    let held = saved.volumes.iter().map(|volume| {
+        let is_complete = saved.warnings.doubts(&volume.name).next().is_none();
+        (&*volume.name, if is_complete { Copy::Complete } else { Copy::Doubtful })
+    });
+    copies.extend(missing.chain(held).map(|(name, copy)| (name.to_owned(), copy)));
+    Ok(copies)
+}
+
+/// The volumes to back up.
+struct Sources {
+    local: Vec<Volume>,
+    /// The cluster, and the volumes of its other machines by node.
+    remote: Option<(Nodes, BTreeMap<String, Vec<Volume>>)>,
+}
+
+impl Sources {
+    fn find(flags: &BackupFlags) -> Result<Self, Fatal> {
+        let local = find_volumes(flags)?;
+        if !flags.all_volumes {
+            return Ok(Self { local, remote: None });
+        }
+
+        let nodes = connect(&flags.data_dir)?;
+        let mut by_node = nodes.volumes()?;
+        let own = own_nodes(&flags.root_dir);
+        by_node.retain(|node, _| !own.contains(node));
+        // A directory here may be a stale copy of a volume that another node has.
+        let is_remote = |it: &Volume| by_node.values().flatten().any(|other| other.name == it.name);
+        let local = local.into_iter().filter(|volume| !is_remote(volume)).collect();
+        Ok(Self { local, remote: Some((nodes, by_node)) })
+    }
+
+    fn of_other_nodes(&self) -> impl Iterator<Item = (&Nodes, &str, &[Volume])> {
+        let remote = self.remote.iter();
+        remote.flat_map(|(nodes, by_node)| {
+            by_node.iter().map(move |(name, it)| (nodes, &**name, &**it))
+        })
+    }
+
+    /// The control plane fits into the margin of the smallest part size.
+    fn expected_size(&self, root: &Path) -> io::Result<u64> {
+        let local = self.local.iter().map(|volume| volumes::size(volume, root));
+        // A node that does not answer gets its warning later.
+        let remote = self.of_other_nodes().map(|(nodes, name, it)| nodes.size(name, it).or(Ok(0)));
+        local.chain(remote).try_fold(0_u64, |sum, size| Ok(sum.saturating_add(size?)))
+    }
+}
+
+/// Connects to the control plane that runs on a data directory.
+pub(super) fn connect(data: &Path) -> Result<Nodes, Fatal> {
+    let config = Kubeconfig::read(&knarr_os::paths::kubeconfig(data)).map_err(|error| {
+        Fatal(format!("{error}; run this as root on a server, or set --data-dir"))
+    })?;
+    Nodes::connect(&config).map_err(|error| {
+        Fatal(format!(
+            "failed to list the nodes: {error}; start the control plane, or check --data-dir"
+        ))
+    })
+}
+
+/// The names of this machine's nodes.
+fn own_nodes(root: &Path) -> BTreeSet<String> {
+    let own = NodePaths::new(root);
+    own.child_nodes().into_keys().chain(knarr_node_identity::stored_name(&own.state)).collect()
 }
 
 /// Opens the store to back up. A backup of an empty one would displace good backups.
@@ -173,7 +251,7 @@ fn summarize(
 }
 
 fn find_volumes(flags: &BackupFlags) -> Result<Vec<Volume>, Fatal> {
-    if !flags.volumes && !flags.volumes_only {
+    if !flags.volumes && !flags.volumes_only && !flags.all_volumes {
         return Ok(Vec::new());
     }
 
@@ -191,12 +269,6 @@ fn find_volumes(flags: &BackupFlags) -> Result<Vec<Volume>, Fatal> {
     }
 }
 
-/// The size of the volumes. The control plane fits into the margin of the smallest part size.
-fn expected_size(flags: &BackupFlags, volumes: &[Volume]) -> io::Result<u64> {
-    let mut sizes = volumes.iter().map(|volume| volumes::size(volume, &flags.root_dir));
-    sizes.try_fold(0_u64, |sum, size| Ok(sum.saturating_add(size?)))
-}
-
 /// Records the volumes that Pods have used on this machine's nodes, and that were not `found`. An
 /// unmounted disk looks like a node without volumes.
 fn add_absent_volumes(
@@ -205,10 +277,7 @@ fn add_absent_volumes(
     found: &[Volume],
     warnings: &mut Warnings,
 ) -> io::Result<()> {
-    let own = NodePaths::new(root);
-    let mut nodes = BTreeSet::from_iter(own.child_nodes().into_keys());
-    nodes.extend(knarr_node_identity::stored_name(&own.state));
-
+    let nodes = own_nodes(root);
     let objects = past.state(&KeyRange::prefix(PERSISTENT_VOLUMES), past.newest());
     for kv in objects.map_err(io::Error::other)?.kvs {
         // An encrypted one is still named on standard error.
@@ -290,7 +359,7 @@ fn upload<T>(
 fn write(
     flags: &BackupFlags,
     past: Option<&Past>,
-    volumes: &[Volume],
+    volumes: &Sources,
     out: &mut dyn Write,
 ) -> io::Result<Saved> {
     let mut writer = Writer::new(out, now().as_second().unsigned_abs());
@@ -308,14 +377,17 @@ fn write(
         }
     }
 
-    for volume in volumes {
-        if volumes::save(&mut writer, volume, &flags.root_dir, &mut warnings)? {
-            manifest.volumes.push(volume.clone());
-        }
+    if let Some(past) = past.filter(|_| flags.volumes || flags.all_volumes) {
+        add_absent_volumes(past, &flags.root_dir, &volumes.local, &mut warnings)?;
     }
-    if let Some(past) = past.filter(|_| flags.volumes) {
-        add_absent_volumes(past, &flags.root_dir, volumes, &mut warnings)?;
+    let mut saver = Saver::new(&mut writer, warnings);
+    saver.add_local(&volumes.local, &flags.root_dir)?;
+    for (nodes, name, volumes) in volumes.of_other_nodes() {
+        saver.add_remote(volumes, nodes.export(name, volumes))?;
     }
+
+    let saved = saver.finish();
+    manifest.volumes.clone_from(&saved.volumes);
     if !manifest.volumes.is_empty() {
         let state = NodePaths::new(&flags.root_dir).state;
         manifest.node_name = knarr_node_identity::stored_name(&state);
@@ -323,9 +395,8 @@ fn write(
 
     let version = version_skew::last_version(&flags.data_dir)?.unwrap_or_default();
     manifest.kubernetes = version.release().to_owned();
-    manifest.warnings = Some(warnings.clone());
+    manifest.warnings = Some(saved.warnings.clone());
 
-    let saved = Saved { volumes: manifest.volumes.clone(), warnings };
     writer.finish(manifest)?;
     Ok(saved)
 }

@@ -1,6 +1,9 @@
 //! `knarr restore`: restores a backup into a new data directory, or rolls back a running cluster in
-//! place. Both support point-in-time recovery.
+//! place. Both support point-in-time recovery. [`partial`] restores one namespace or claim.
 
+mod partial;
+
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -8,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use knarr_backup::encryption::Keys;
-use knarr_backup::format::{self, Content, FILES, KEPT, STATE, Volume};
+use knarr_backup::format::{self, Content, FILES, KEPT, Manifest, STATE, Volume};
 use knarr_backup::history::Selection;
 use knarr_backup::in_place::effect::Effect;
 use knarr_backup::in_place::{self, PREVIEW};
@@ -60,6 +63,29 @@ pub(crate) struct RestoreFlags {
     /// joined again. Only the command line can set it.
     #[arg(long, conflicts_with_all = ["in_place", "at", "check"])]
     volumes_only: bool,
+    /// Restore only this namespace, with its volumes, into the cluster that runs on --data-dir.
+    ///
+    /// Only the command line can set it.
+    #[arg(long, short, value_name = "NAME")]
+    #[arg(conflicts_with_all = ["in_place", "check", "volumes_only"])]
+    namespace: Option<String>,
+    /// Restore only this claim of --namespace.
+    #[arg(long, value_name = "NAME", requires = "namespace")]
+    claim: Option<String>,
+    /// New name for --claim.
+    #[arg(long, value_name = "NAME", requires = "claim")]
+    to_claim: Option<String>,
+    /// Node for the volumes of --namespace [default: the node that each had].
+    #[arg(long, value_name = "NAME", requires = "namespace")]
+    to_node: Option<String>,
+    /// With --namespace, write over newer objects, and start Pods even on a newer claim.
+    #[arg(long, requires = "namespace")]
+    overwrite: bool,
+    /// Node of the backup whose volumes this machine gets [default: this machine's node].
+    ///
+    /// For a backup with --all-volumes.
+    #[arg(long, value_name = "NAME", conflicts_with = "namespace")]
+    from_node: Option<String>,
     /// Point in time to restore [default: the time of the backup].
     ///
     /// A revision, a timestamp such as 2026-11-28T12:00:00Z, or a relative time such as -10m.
@@ -84,7 +110,9 @@ struct Backup<'a> {
     file: &'a Path,
     keys: Keys,
     content: Content,
-    /// The backup's volumes that this machine does not have.
+    /// The backup's volumes that belong on this machine.
+    own: Vec<Volume>,
+    /// Those of them that it does not have.
     missing: Vec<Volume>,
 }
 
@@ -96,6 +124,9 @@ pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
     };
 
     let mut backup = Backup::read(flags, file)?;
+    if let Some(namespace) = &flags.namespace {
+        return partial::run(backup, namespace);
+    }
     backup.print_warnings();
     if flags.volumes_only {
         return backup.restore_only_volumes();
@@ -157,13 +188,35 @@ fn open(file: &Path, s3: &S3Flags, keys: &Keys) -> Result<Box<dyn Read>, Fatal> 
     opened.map_err(|error| failed(file, error))
 }
 
+/// The name that this machine's node has, or would get.
+fn node_name(root: &Path) -> String {
+    knarr_node_identity::stored_name(&NodePaths::new(root).state).unwrap_or_else(host_name)
+}
+
+/// The volumes of this machine's node in a backup, or else of the machine that made it.
+fn own_volumes(flags: &RestoreFlags, manifest: &Manifest) -> Result<Vec<Volume>, Fatal> {
+    let of = |node: Option<&String>| -> Vec<Volume> {
+        manifest.volumes.iter().filter(|it| it.other_node.as_ref() == node).cloned().collect()
+    };
+
+    let node = flags.from_node.clone().unwrap_or_else(|| node_name(&flags.root_dir));
+    match of(Some(&node)) {
+        volumes if !volumes.is_empty() => Ok(volumes),
+        _ if flags.from_node.is_none() || flags.from_node == manifest.node_name => Ok(of(None)),
+        _ => {
+            Err(Fatal(format!("the backup has no volumes of the node {node:?}: check --from-node")))
+        }
+    }
+}
+
 impl<'a> Backup<'a> {
     fn read(flags: &'a RestoreFlags, file: &'a Path) -> Result<Self, Fatal> {
         let keys = flags.decryption.keys()?;
         let content = format::read(open(file, &flags.s3, &keys)?).map_err(|it| failed(file, it))?;
         let is_missing = |it: &&Volume| !volumes::destination(it, &flags.root_dir).exists();
-        let missing = content.manifest.volumes.iter().filter(is_missing).cloned().collect();
-        Ok(Self { flags, file, keys, content, missing })
+        let own = own_volumes(flags, &content.manifest)?;
+        let missing = own.iter().filter(is_missing).cloned().collect();
+        Ok(Self { flags, file, keys, content, own, missing })
     }
 
     /// Lists the files that the backup lacks or may have torn.
@@ -188,10 +241,10 @@ impl<'a> Backup<'a> {
     /// A line after a line break, if this machine would register as a new Node and so leave the
     /// backup's Pods and volumes without theirs. `nodes` are those in the backup's state.
     fn node_name_warning(&self, nodes: &[String]) -> String {
-        let owner = self.content.manifest.node_name.as_ref().filter(|_| !self.missing.is_empty());
+        let maker = self.content.manifest.node_name.as_ref();
+        let owner = self.missing.first().and_then(|volume| volume.other_node.as_ref().or(maker));
         let expected = owner.map_or(nodes, std::slice::from_ref);
-        let state = NodePaths::new(&self.flags.root_dir).state;
-        let own = knarr_node_identity::stored_name(&state).unwrap_or_else(host_name);
+        let own = node_name(&self.flags.root_dir);
 
         let remedy = match expected {
             [] => return String::new(),
@@ -260,8 +313,17 @@ impl<'a> Backup<'a> {
 
     /// A line for each volume, each after a line break.
     fn volumes_effect(&self) -> String {
-        let saved = self.content.manifest.volumes.iter();
-        let mut lines: String = saved.map(|volume| self.volume_effect(volume)).collect();
+        let mut lines: String = self.own.iter().map(|volume| self.volume_effect(volume)).collect();
+
+        let manifest = &self.content.manifest;
+        let others = manifest.volumes.iter().filter(|volume| !self.own.contains(volume));
+        let others = others.filter_map(|it| it.other_node.as_ref().or(manifest.node_name.as_ref()));
+        for node in others.map(|node| node.escape_debug().to_string()).collect::<BTreeSet<_>>() {
+            lines += &format!(
+                "\nLeaves out the volumes of the node {node}: on its machine, run `knarr restore \
+                 --volumes-only --from-node {node} FILE`."
+            );
+        }
         if self.flags.at.is_some() && !self.missing.is_empty() {
             lines += "\nVolumes have their contents from the time of the backup, not from --at.";
         }
@@ -285,21 +347,30 @@ impl<'a> Backup<'a> {
         }
     }
 
+    /// Opens it for its volumes, after it has been verified.
+    fn open_again(&self) -> Result<Box<dyn Read>, Fatal> {
+        if fs::metadata(self.file).is_ok_and(|metadata| !metadata.is_file()) {
+            let why = "a backup with volumes is read twice; save it to a file first";
+            return Err(failed(self.file, why));
+        }
+        open(self.file, &self.flags.s3, &self.keys)
+    }
+
     /// Restores the missing volumes, and returns the directories that it created.
     fn restore_volumes(&self) -> Result<Vec<PathBuf>, Fatal> {
-        let Self { flags, file, keys, content, missing } = self;
+        let Self { flags, file, content, missing, .. } = self;
         if missing.is_empty() {
             return Ok(Vec::new());
         }
-        if fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
-            return Err(failed(
-                file,
-                "a backup with volumes is read twice; save it to a file first",
-            ));
-        }
 
-        volumes::restore(open(file, &flags.s3, keys)?, content, missing, &flags.root_dir)
+        let refused = volumes::restore(self.open_again()?, content, missing, &flags.root_dir)
             .map_err(|error| failed(file, format!("failed to restore volumes: {error}")))?;
+        if refused > 0 {
+            eprintln!(
+                "knarr: WARNING: the file system refused extended attributes or ACLs ({refused}); \
+                 to keep them, restore as root on a file system like the original"
+            );
+        }
 
         let created: Vec<_> =
             missing.iter().map(|it| volumes::destination(it, &flags.root_dir)).collect();

@@ -78,13 +78,21 @@ pub(crate) struct UndoFlags {
 }
 
 /// A remote API server and the real clock.
-struct Remote {
+pub(super) struct Remote {
     client: Client,
     timeout: Duration,
     first_pause: Option<Instant>,
     /// The reason of the latest pauses, and their number.
     reason: String,
     pauses: u32,
+}
+
+impl Remote {
+    /// `timeout` limits the time of all pauses.
+    pub(super) fn new(client: &Client, timeout: Duration) -> Self {
+        let client = client.clone().named(USER_AGENT);
+        Self { client, timeout, first_pause: None, reason: String::new(), pauses: 0 }
+    }
 }
 
 impl Api for Remote {
@@ -119,20 +127,14 @@ pub(crate) fn run(flags: &UndoFlags) -> Result<(), Fatal> {
 async fn undo(flags: &UndoFlags) -> Result<(), Fatal> {
     let (cluster, namespace) = flags.cluster.connect()?;
     let namespace = namespace.as_deref().unwrap_or("default");
-    let mut api = Remote {
-        client: cluster.client().clone().named(USER_AGENT),
-        timeout: Duration::from_secs(flags.timeout),
-        first_pause: None,
-        reason: String::new(),
-        pauses: 0,
-    };
+    let mut api = Remote::new(cluster.client(), Duration::from_secs(flags.timeout));
 
     let plan = make_plan(flags, &cluster, namespace, &mut api).await?;
 
     let selection = flags.cluster.selection();
     if plan.is_empty() {
         print_line(format_args!("{plan}\nThere is nothing to change."));
-    } else if confirm_plan(flags, &plan)? {
+    } else if confirm_plan(flags.confirm, &plan)? {
         print_line(format_args!("To resume if interrupted: {}{selection}", plan.repeat_command()));
         if let Some(command) = plan.reverse_command() {
             print_line(format_args!("To take this undo back: {command}{selection}"));
@@ -152,17 +154,17 @@ async fn undo(flags: &UndoFlags) -> Result<(), Fatal> {
         api.first_pause = None;
         outcome.restart(&mut api, &format!("{:.0}", jiff::Timestamp::now())).await;
     }
-    report(&outcome, &selection)
+    report(&outcome, "Undone.", &selection)
 }
 
 /// Shows the preview. Returns false after a dry run.
-fn confirm_plan(flags: &UndoFlags, plan: &Plan) -> Result<bool, Fatal> {
+pub(super) fn confirm_plan(confirm: ConfirmFlags, plan: &Plan) -> Result<bool, Fatal> {
     // The usual refusal would put the whole preview on one line.
-    if !flags.confirm.yes && !flags.confirm.dry_run && !io::stdin().is_terminal() {
+    if !confirm.yes && !confirm.dry_run && !io::stdin().is_terminal() {
         eprintln!("{plan}");
         return Err(Fatal("nothing was changed: add --yes to do it".to_owned()));
     }
-    flags.confirm.confirm(&plan.to_string(), Unattended::Refuse)
+    confirm.confirm(&plan.to_string(), Unattended::Refuse)
 }
 
 async fn make_plan(
@@ -232,7 +234,7 @@ fn wants_restart(flags: &UndoFlags, outcome: &Outcome) -> Result<bool, Fatal> {
 }
 
 /// Prints what differs from the past. Only what is missing fails the command.
-fn report(outcome: &Outcome, selection: &str) -> Result<(), Fatal> {
+pub(super) fn report(outcome: &Outcome, success: &str, selection: &str) -> Result<(), Fatal> {
     let stale_pods = outcome.stale_pods.iter().map(StalePod::to_string).collect();
     for (label, lines) in [
         ("Warning", &outcome.unchecked),
@@ -246,7 +248,7 @@ fn report(outcome: &Outcome, selection: &str) -> Result<(), Fatal> {
     check(&outcome.problems)?;
 
     if outcome.is_undone() {
-        print_line("Undone.");
+        print_line(success);
     } else if !outcome.stale_pods.is_empty() {
         print_line("Restored, but not in effect until those Pods are restarted.");
     } else if !outcome.unready.is_empty() {
@@ -261,7 +263,7 @@ fn report(outcome: &Outcome, selection: &str) -> Result<(), Fatal> {
     Ok(())
 }
 
-fn check(problems: &BTreeSet<String>) -> Result<(), Fatal> {
+pub(super) fn check(problems: &BTreeSet<String>) -> Result<(), Fatal> {
     if problems.is_empty() {
         return Ok(());
     }

@@ -36,7 +36,7 @@ enum VolumesCommand {
     },
     /// Delete kept volumes with their data.
     Purge {
-        /// Names of the PersistentVolumes.
+        /// Names of the volumes.
         #[arg(value_name = "VOLUME", required_unless_present = "all")]
         volumes: Vec<String>,
         /// Purge all kept volumes.

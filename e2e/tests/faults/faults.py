@@ -172,8 +172,8 @@ def restore(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[No
         retry(lambda: cluster.kubectl("delete pvc/data-keeper-0 pod/db-1 --wait=false"))
         request = f"get node {machine.name} -o jsonpath={{.metadata.annotations}}"
         wait_until("the volume is kept", lambda: volume in cluster.kubectl(request))
-        retry(lambda: cluster.kubectl(f"delete pv {volume} --wait=false"))
-        mark = f"get pv {volume} -o jsonpath={{.metadata.annotations}}"
+        retry(lambda: cluster.kubectl(f"delete keptvolume {volume} --wait=false"))
+        mark = f"get keptvolume {volume} -o jsonpath={{.metadata.annotations}}"
         wait_until("the node is asked to remove it", lambda: "/deleting" in cluster.kubectl(mark))
 
         server = other_server(cluster, machine)

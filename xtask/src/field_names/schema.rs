@@ -66,7 +66,9 @@ fn add_open_api(schema: &Value, name: String, types: &mut Types) -> String {
 fn crds(root: &Path) -> Result<Vec<Value>, Box<dyn Error>> {
     let gateway_api = fs::read(root.join("crates/network/gateway/src/gateway-api.json.zst"))?;
     let mut crds: Vec<Value> = serde_json::from_slice(&zstd::decode_all(&gateway_api[..])?)?;
-    for file in files_with_extension(&root.join("crates/apiserver/apiserver-core/data"), "json") {
+    let dirs = ["apiserver-core/data", "apiserver-context-core/data"];
+    let dirs = dirs.map(|dir| root.join("crates/apiserver").join(dir));
+    for file in dirs.iter().flat_map(|dir| files_with_extension(dir, "json")) {
         match serde_json::from_slice(&fs::read(file)?)? {
             Value::Array(several) => crds.extend(several),
             one => crds.push(one),

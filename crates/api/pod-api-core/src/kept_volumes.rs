@@ -1,29 +1,39 @@
 //! Local volumes that are kept after their claim's deletion, so that it can be undone.
 //!
-//! A kept volume is a Released PersistentVolume with the finalizer [`FINALIZER`]. Its directory
-//! does not move, so neither keeping it nor handing it back needs its node.
+//! A kept volume's record is a KeptVolume: a copy of its released PersistentVolume, with the
+//! finalizer [`FINALIZER`]. Release 0.4.0 used the PersistentVolume itself, so these functions take
+//! either kind. The directory does not move, so neither keeping it nor handing it back needs its
+//! node.
 //!
-//! Invariant: a kept volume is purged only by deleting its PersistentVolume, and handed back only
-//! by a conditional update of it. The store orders the two, and only one of them succeeds.
+//! Invariant: a kept volume is purged only by deleting its record, and handed back only by a
+//! conditional update of it. The store orders the two, and only one of them succeeds.
 
 use alloc::format;
 use alloc::string::String;
 
 use jiff::Timestamp;
 use knarr_api_core::{ObjectKey, Resource};
-use knarr_json_core::Value;
+use knarr_json_core::{Value, json};
 use knarr_views_core::{Node, PersistentVolume};
 use serde::{Deserialize, Serialize};
 
 use crate::local_volumes::{DELETING, is_local_path, is_released, parse_names};
 use crate::storage::{BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE};
 
-/// Holds a kept PersistentVolume until its directory is gone.
+/// The KeptVolume resource.
+pub const RECORDS: Resource = Resource::new("storage.knarr.io/v1", "keptvolumes");
+/// Holds a kept volume's record until its directory is gone.
 pub const FINALIZER: &str = "local-path.knarr.io/kept";
-/// A PersistentVolume's annotation: when it was released.
+/// A record's annotation: when the volume was released.
 pub const KEPT_SINCE: &str = "local-path.knarr.io/kept-since";
-/// A PersistentVolume's annotation: when it is purged.
+/// A record's annotation: when the volume is purged.
 pub const KEPT_UNTIL: &str = "local-path.knarr.io/kept-until";
+/// A record's annotation: equals [`KEPT_SINCE`] if the retention began a second time.
+pub const RENEWED: &str = "local-path.knarr.io/renewed";
+/// An annotation of a volume that is or was kept: the UID of its first PersistentVolume.
+const FIRST_UID: &str = "local-path.knarr.io/first-uid";
+/// Likewise, the creation time of its first PersistentVolume.
+const FIRST_CREATED: &str = "local-path.knarr.io/first-created";
 /// An annotation, `true` or `false`: whether to keep this PersistentVolume. On the Namespace
 /// `kube-system` it is the cluster's default, which only a new cluster gets by itself.
 pub const KEEP_DELETED: &str = "local-path.knarr.io/keep-deleted";
@@ -63,7 +73,56 @@ pub fn prepare_claim(claim: &mut Value) {
     remove_annotations(claim, &[BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE]);
 }
 
-/// Whether a PersistentVolume is kept, and its purge has not begun.
+/// The record of a released PersistentVolume, without a retention.
+pub fn to_record(volume: &Value) -> Value {
+    let mut record = converted(volume, RECORDS.api_version, "KeptVolume");
+    record["status"] = json!({"phase": "Released"});
+
+    let metadata = &mut record["metadata"];
+    metadata["finalizers"] = json!([FINALIZER]);
+    metadata["annotations"][FIRST_UID] = first_uid(volume).into();
+    if let Some(time) = first_created(volume) {
+        metadata["annotations"][FIRST_CREATED] = format!("{time}").into();
+    }
+    record
+}
+
+/// The PersistentVolume that replaces a record.
+pub fn to_volume(record: &Value) -> Value {
+    let mut volume = converted(record, "v1", "PersistentVolume");
+    remove_annotations(&mut volume, &[KEPT_SINCE, KEPT_UNTIL, RENEWED, DELETING]);
+    volume
+}
+
+fn converted(object: &Value, api_version: &str, kind: &str) -> Value {
+    let mut metadata = json!({});
+    for field in ["name", "labels", "annotations"] {
+        if let Some(value) = object["metadata"].get(field) {
+            metadata[field] = value.clone();
+        }
+    }
+    json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": object["spec"]})
+}
+
+/// The UID that a volume keeps through its records and PersistentVolumes.
+pub fn first_uid(volume: &Value) -> &str {
+    let metadata = PersistentVolume(volume).metadata();
+    metadata.annotation(FIRST_UID).or(metadata.uid()).unwrap_or_default()
+}
+
+/// When a volume was provisioned.
+pub fn first_created(volume: &Value) -> Option<Timestamp> {
+    let created = || PersistentVolume(volume).metadata().creation_timestamp();
+    annotated_time(volume, FIRST_CREATED).or_else(created)
+}
+
+/// The resource of a KeptVolume or a PersistentVolume.
+pub fn resource_of(volume: &Value) -> Resource {
+    let is_record = volume["kind"] == "KeptVolume";
+    if is_record { RECORDS } else { Resource::new("v1", "persistentvolumes") }
+}
+
+/// Whether a volume is kept, and its purge has not begun.
 pub fn is_kept(volume: &Value) -> bool {
     let volume = PersistentVolume(volume);
     volume.metadata().has_finalizer(FINALIZER)
@@ -107,8 +166,6 @@ fn remove_annotations(object: &mut Value, names: &[&str]) {
 
 #[cfg(test)]
 mod tests {
-    use knarr_json_core::json;
-
     use super::*;
     use crate::local_volumes::is_reclaimable;
     use crate::storage::{LOCAL_PATH_PROVISIONER, PROVISIONED_BY};

@@ -10,3 +10,5 @@ pub mod placement;
 pub mod storage;
 pub mod sysctl;
 pub mod taint;
+pub mod volume_archives;
+pub mod volume_snapshots;

@@ -17,6 +17,8 @@ pub const NODE_PATH: &str = "nodePath";
 pub const CREATE_PATH: &str = "/local-volumes";
 /// Marks a PersistentVolume that was added to its node's [`LOCAL_VOLUMES_RELEASED`] list.
 pub const DELETING: &str = "local-path.knarr.io/deleting";
+/// A field beside [`Creation::Ready`]: why the clone is no snapshot, and so may be torn.
+pub const TORN: &str = "torn";
 const MAX_PATH: usize = 1024;
 
 /// An idempotent request, repeated until its answer is not [`Creation::Pending`].
@@ -33,11 +35,11 @@ pub struct CreateVolume {
     pub source: Option<CloneSource>,
 }
 
-/// A volume of the same node. The node finds its directory by its name.
+/// A volume or a snapshot of the same node. The node finds its directory by its name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CloneSource {
-    /// The PersistentVolume's name.
+    /// The name of its directory.
     pub name: String,
     /// Whether no Pod has run on it, so that it may have no directory yet.
     pub is_unused: bool,
@@ -68,6 +70,12 @@ pub fn is_node_path(path: &str) -> bool {
     let parts = || path.split('/').filter(|part| !matches!(*part, "" | "."));
     let is_plain = parts().next().is_some() && parts().all(|part| part != "..");
     path.starts_with('/') && is_plain && path.len() <= MAX_PATH
+}
+
+/// Whether a path from a node can be a volume's. A node can take another's hostname label, and so
+/// have the path mounted there.
+pub fn is_directory_of(volume: &str, path: &str) -> bool {
+    path.rsplit_once('/').is_some_and(|(parent, name)| name == volume && is_node_path(parent))
 }
 
 /// The names in a list of volumes, such as [`LOCAL_VOLUMES_RELEASED`].

@@ -192,6 +192,8 @@ pub struct PersistentVolumeClaim {
     pub provisioner: Box<str>,
     /// The claim in its namespace that it clones.
     pub clone_source: Option<Box<str>>,
+    /// The VolumeSnapshot in its namespace that it restores.
+    pub snapshot_source: Option<Box<str>>,
     /// Whether it is being deleted.
     pub is_deleting: bool,
 }
@@ -398,6 +400,9 @@ impl From<Object> for PersistentVolumeClaim {
         let is_clone = source.kind() == "PersistentVolumeClaim"
             && source.api_group().is_none_or(str::is_empty);
 
+        let is_restore = source.kind() == "VolumeSnapshot"
+            && source.api_group() == Some(crate::volume_snapshots::GROUP);
+
         let mut owners = object.metadata.owner_references.iter();
         let controller = owners.find(|owner| owner.controller == Some(true));
 
@@ -407,6 +412,7 @@ impl From<Object> for PersistentVolumeClaim {
         Self {
             controller: controller.map(|owner| owner.uid.clone()),
             clone_source: clone_source.map(Box::from),
+            snapshot_source: is_restore.then(|| source.name().into()),
             class: object.class(),
             terms: object.terms(&object.spec.resources.requests),
             capacity: size(&object.status.capacity),

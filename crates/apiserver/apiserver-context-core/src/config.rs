@@ -54,6 +54,11 @@ impl Config {
         !self.disabled.contains(&AddOn::Metrics)
     }
 
+    /// Whether KeptVolumes and the kinds of volume snapshots are served without CRDs.
+    pub fn serves_local_storage(&self) -> bool {
+        self.bootstrap == Scope::All && !self.disabled.contains(&AddOn::LocalStorage)
+    }
+
     /// The defaults, for a server at `advertise`.
     pub fn new(advertise: &str, service_cidrs: Vec<Cidr>) -> Self {
         Self {

@@ -31,6 +31,7 @@ pub mod node_authorizer;
 pub mod object;
 pub mod pod_security;
 pub mod pod_security_config;
+mod predefined;
 pub mod proxy;
 pub mod rbac;
 pub mod references;

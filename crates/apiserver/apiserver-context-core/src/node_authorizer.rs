@@ -231,6 +231,9 @@ impl Question<'_> {
             ("", "persistentvolumes") => {
                 self.get(sub, || self.volume_claimed() || self.is_asked_to_remove_volume())
             }
+            ("storage.knarr.io", "keptvolumes") => {
+                self.get(sub, || self.is_asked_to_remove_volume())
+            }
             ("resource.k8s.io", "resourceclaims") => {
                 self.get(sub, || self.refers(Target::ResourceClaim))
             }

@@ -148,6 +148,8 @@ pub struct Views {
     sources: Arc<[(Arc<Kind>, KeyRange, Put)]>,
     builtin: Arc<Catalog>,
     builtin_schema: Arc<Schema>,
+    /// The kinds that are served unless a CRD of their name is established.
+    predefined: Arc<[(String, Declared)]>,
     /// By name.
     pub definitions: Arc<BTreeMap<String, Arc<Definition>>>,
     /// Whether the catalog must be rebuilt because a CRD changed.
@@ -207,6 +209,7 @@ impl Views {
             sources,
             builtin: catalog.clone(),
             builtin_schema: schema.clone(),
+            predefined: Arc::default(),
             definitions: Arc::default(),
             undeclared: false,
             lacks_policies: false,
@@ -225,6 +228,14 @@ impl Views {
             flow: Classes::mandatory().into(),
             written: Arc::default(),
         }
+    }
+
+    /// Also serves KeptVolumes and the kinds of volume snapshots.
+    #[must_use]
+    pub fn with_local_storage(mut self) -> Self {
+        self.predefined = crate::predefined::kinds().into();
+        self.declare();
+        self
     }
 
     /// The revision these views show.
@@ -360,7 +371,14 @@ impl Views {
 
     /// Rebuilds the catalog and the schema from shared parts; nothing is parsed.
     fn declare(&mut self) {
-        let declared = || self.definitions.values().flat_map(|definition| &definition.declared);
+        let is_defined =
+            |name| self.definitions.get(name).is_some_and(|it| !it.declared.is_empty());
+        let declared = || {
+            let predefined = self.predefined.iter().filter(|(name, _)| !is_defined(name));
+            let defined = self.definitions.values().flat_map(|definition| &definition.declared);
+            defined.chain(predefined.map(|(_, declared)| declared))
+        };
+
         let types = declared().map(|declared| declared.schema.clone());
         let schema = types.fold((*self.builtin_schema).clone(), Schema::with_type);
         let served = declared().filter(|declared| declared.is_served);

@@ -18,7 +18,9 @@ use knarr_apiserver_context_core::object::{text, tree_at};
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
 use knarr_apiserver_context_core::{Context, Exchange, User};
 use knarr_json_core::{Value, from_value, json};
-use knarr_pod_api_core::kept_volumes::{SUBRESOURCE, VolumeData, is_being_purged, is_kept, unmark};
+use knarr_pod_api_core::kept_volumes::{
+    SUBRESOURCE, VolumeData, first_uid, is_being_purged, is_kept, to_volume, unmark,
+};
 use knarr_pod_api_core::local_volumes::is_local_path;
 use knarr_pod_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
 use knarr_views_core as api;
@@ -30,6 +32,8 @@ use crate::write::{Operation, Write};
 use crate::{auth, past};
 
 const VOLUMES: GroupResource<'_> = GroupResource { group: "", resource: "persistentvolumes" };
+const RECORDS: GroupResource<'_> =
+    GroupResource { group: "storage.knarr.io", resource: "keptvolumes" };
 const EARLIER_NAMESPACE: &str = "the volume belonged to an earlier namespace of this name: handing \
     it back needs the right to create claims in all namespaces";
 
@@ -69,7 +73,8 @@ pub(crate) async fn serve(
         return Ok(respond(&VolumeData::Unmanaged));
     };
 
-    let (claim, volume) = {
+    let records = exchange.context().catalog().preferred(RECORDS).cloned();
+    let (claim, volume, record) = {
         let ctx = exchange.context();
         // The claim must come from the namespace whose history the caller may read.
         if past::hidden_until(&ctx, user, &read, revision).is_some() {
@@ -79,21 +84,44 @@ pub(crate) async fn serve(
         if info.verb == "create" && past::hidden_until(&ctx, user, &create, revision).is_some() {
             return Err(Status::new(Reason::Forbidden, EARLIER_NAMESPACE));
         }
-        (current(&ctx, &claims, &info.object)?, current(&ctx, &volumes, &key)?)
-    };
-    let Some(volume) = volume else {
-        return Ok(respond(&lost(&former_volume, "was deleted")));
+        let record = records.as_ref().map(|kind| current(&ctx, kind, &key)).transpose()?.flatten();
+        (current(&ctx, &claims, &info.object)?, current(&ctx, &volumes, &key)?, record)
     };
 
-    let state = state_of(&former_volume, &volume, claim.as_ref());
+    let state = match (&volume, &record) {
+        (None, None) => lost(&former_volume, "was deleted"),
+        (Some(only), None) | (None, Some(only)) => state_of(&former_volume, only, claim.as_ref()),
+        (Some(volume), Some(record)) => {
+            state_of_both(&former_volume, volume, record, claim.as_ref())
+        }
+    };
     if state != VolumeData::Kept || info.verb == "get" {
         return Ok(respond(&state));
     }
 
-    // The volume carries its resourceVersion, so the update fails if a purge came first.
-    let update = Operation::Update(rebind(volume, claim.as_ref())?);
-    let write = Write::bare(volumes, Subresource::Whole, user.clone(), update, key);
-    write.answering_status(dry_run(info)?).run(exchange).await?;
+    let is_dry_run = dry_run(info)?;
+    let write = async |kind: &Arc<Kind>, operation| {
+        let write =
+            Write::bare(kind.clone(), Subresource::Whole, user.clone(), operation, key.clone());
+        write.answering_status(is_dry_run).run(exchange).await
+    };
+
+    // Either object carries its resourceVersion, so the update fails if a purge came first.
+    if let Some(mut volume) = volume {
+        rebind(&mut volume, claim.as_ref())?;
+        unmark(&mut volume);
+        write(&volumes, Operation::Update(volume)).await?;
+    } else if let Some((records, mut record)) = records.zip(record) {
+        rebind(&mut record, claim.as_ref())?;
+        let volume = to_volume(&record);
+        write(&records, Operation::Update(record)).await?;
+
+        // The provisioner creates it too, in case this server stops here.
+        match write(&volumes, Operation::Create(volume)).await {
+            Err(status) if status.code != 409 => return Err(status),
+            _ => {}
+        }
+    }
     Ok(respond(&VolumeData::Bound))
 }
 
@@ -119,10 +147,28 @@ fn is_bound_to(volume: &Value, claim: &Value) -> bool {
     text(volume, "/spec/claimRef/uid") == text(claim, "/metadata/uid")
 }
 
+/// The state of a volume while its PersistentVolume and its KeptVolume replace each other.
+fn state_of_both(
+    former_volume: &Value,
+    volume: &Value,
+    record: &Value,
+    claim: Option<&Value>,
+) -> VolumeData {
+    if !api::PersistentVolume(volume).metadata().is_terminating() {
+        return state_of(former_volume, volume, claim);
+    }
+    match state_of(former_volume, record, claim) {
+        // The name is not free yet for a new PersistentVolume.
+        VolumeData::Kept => VolumeData::Releasing,
+        state => state,
+    }
+}
+
 fn state_of(former_volume: &Value, volume: &Value, claim: Option<&Value>) -> VolumeData {
     // The claim's UID may differ: the volume can have been handed back and released again.
-    let identity = ["/metadata/uid", "/spec/claimRef/namespace", "/spec/claimRef/name"];
-    let is_same = identity.iter().all(|field| text(volume, field) == text(former_volume, field));
+    let claim_name = ["/spec/claimRef/namespace", "/spec/claimRef/name"];
+    let is_same = first_uid(volume) == first_uid(former_volume)
+        && claim_name.iter().all(|field| text(volume, field) == text(former_volume, field));
     let view = api::PersistentVolume(volume);
     let is_managed = is_local_path(view) && view.has_delete_policy();
     let is_in_use = claim.is_some_and(|claim| {
@@ -144,9 +190,9 @@ fn state_of(former_volume: &Value, volume: &Value, claim: Option<&Value>) -> Vol
     }
 }
 
-/// A kept volume, bound to the new claim.
-fn rebind(mut volume: Value, claim: Option<&Value>) -> Result<Value, Status> {
-    let name = text(&volume, "/metadata/name");
+/// Binds a kept volume to the new claim.
+fn rebind(volume: &mut Value, claim: Option<&Value>) -> Result<(), Status> {
+    let name = text(volume, "/metadata/name");
     let refuse = |why: &str| Status::bad_request(format!("cannot hand back volume {name}: {why}"));
     let claim = claim.ok_or_else(|| refuse("create the claim first"))?;
 
@@ -163,11 +209,10 @@ fn rebind(mut volume: Value, claim: Option<&Value>) -> Result<Value, Status> {
         return Err(refuse(&format!("the claim must request {} bytes", offered.terms.size)));
     }
 
-    unmark(&mut volume);
     volume["spec"]["claimRef"]["uid"] = claim["metadata"]["uid"].clone();
     // While it is Released, a provisioner that has not seen the new claim would reclaim it.
     volume["status"]["phase"] = "Bound".into();
-    Ok(volume)
+    Ok(())
 }
 
 fn lost(volume: &Value, why: &str) -> VolumeData {

@@ -72,7 +72,7 @@ pub use knarr_apiserver_context_core::credential::{Claims, Credential};
 pub use knarr_apiserver_context_core::exchange::{Answer, Ask, Content, Cost};
 pub use knarr_apiserver_context_core::history::{Moment, PastRange, PastRefusal};
 pub use knarr_apiserver_context_core::metadata::uid;
-pub use knarr_apiserver_context_core::object::{Snapshot, Storage, node_name, pieces};
+pub use knarr_apiserver_context_core::object::{Snapshot, Storage, node_name, pieces, tree_at};
 pub use knarr_apiserver_context_core::pod_security::{Level, LevelVersion, Policy, Version};
 pub use knarr_apiserver_context_core::pod_security_config::PodSecurity;
 pub use knarr_apiserver_context_core::proxy::{ProxyMode, ProxyTarget, Transport};

@@ -119,6 +119,39 @@ fn tenant_gets_a_kept_volume_back_after_each_deletion() {
     }
 }
 
+/// Replaces the PersistentVolume with a KeptVolume, as the provisioner does.
+fn record(cluster: &mut Cluster) {
+    let record = kept_volumes::to_record(&cluster.get(VOLUME));
+    cluster.create(&record);
+    edit(cluster, VOLUME, "", |volume| volume["metadata"]["finalizers"] = json!([]));
+    cluster.send(&ScriptRequest::new(Method::Delete, VOLUME));
+}
+
+#[test]
+fn record_is_handed_back_as_a_persistent_volume_unless_it_is_purged() {
+    const RECORD: &str = "/apis/storage.knarr.io/v1/keptvolumes/pvc-a";
+    let (mut cluster, bound_at) = with_kept_volume();
+
+    for _ in 0..2 {
+        record(&mut cluster);
+        create_claim(&mut cluster, "2Gi");
+        assert_eq!(ask(&mut cluster, "tenant", Method::Get, bound_at), "Kept");
+        assert_eq!(ask(&mut cluster, "tenant", Method::Post, bound_at), "Bound");
+        let claim_uid = cluster.get(CLAIM)["metadata"]["uid"].clone();
+        assert_eq!(cluster.get(VOLUME)["spec"]["claimRef"]["uid"], claim_uid);
+        assert!(!is_kept(&cluster.get(RECORD)));
+
+        edit(&mut cluster, RECORD, "", |record| record["metadata"]["finalizers"] = json!([]));
+        cluster.send(&ScriptRequest::new(Method::Delete, RECORD));
+        release(&mut cluster);
+    }
+
+    record(&mut cluster);
+    cluster.send(&ScriptRequest::new(Method::Delete, RECORD));
+    create_claim(&mut cluster, "2Gi");
+    assert_eq!(ask(&mut cluster, "tenant", Method::Post, bound_at), "Lost");
+}
+
 #[test]
 fn new_tenant_of_a_namespace_does_not_get_its_former_volume() {
     let (mut cluster, bound_at) = with_kept_volume();

@@ -194,10 +194,14 @@ impl Server {
         let access = AccessControl::new(config.pipeline, config.authentication, None)?;
         let features = access.config.features;
         let may_be_unreadable = encryption.is_some();
+        let mut views = Views::with_features(Schema::enabled(features), features);
+        if access.config.serves_local_storage() {
+            views = views.with_local_storage();
+        }
 
         let server = Arc::new(Self {
             store,
-            views: RwLock::new(Arc::new(Views::with_features(Schema::enabled(features), features))),
+            views: RwLock::new(Arc::new(views)),
             config: access.config.clone(),
             tokens,
             ready: AtomicBool::new(false),
@@ -283,7 +287,8 @@ impl Server {
         self.publish_authentication().await.then_some(()).ok_or_else(refused)
     }
 
-    pub(crate) fn pipeline(&self) -> &Config {
+    /// The configuration of the request pipeline.
+    pub fn pipeline(&self) -> &Config {
         &self.config
     }
 

@@ -1,11 +1,10 @@
 //! File and mount operations on trees that containers can modify: path resolution inside a volume,
-//! copies, mounts below a directory, and disk usage.
+//! mounts below a directory, and disk usage.
 //!
 //! Invariant: trees that containers or images made are never walked recursively or modified by
 //! path.
 
 pub mod beneath;
-mod copy;
 mod disk_usage;
 mod ownership;
 pub mod quota;
@@ -17,7 +16,6 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use copy::copy_tree;
 pub use disk_usage::{DiskUsage, disk_usage};
 pub use ownership::{give_all, give_folder, relabel_all};
 pub use remove::{remove_dir_all, remove_dir_all_at};

@@ -78,11 +78,6 @@ impl Walk {
         self.here.fd()
     }
 
-    /// The number of directories above it.
-    pub(crate) fn depth(&self) -> usize {
-        self.closed.len()
-    }
-
     /// The current pass over that directory.
     pub(crate) fn pass(&self) -> Pass {
         self.pass

@@ -60,7 +60,7 @@ fn check_clone(root: &Path, source: &Path, fs_type: &str) {
     let clone = volume(root, "clone");
     let before = free();
     quota::limit(&clone, 3 << 20).unwrap();
-    knarr_mount::copy_tree(source, &clone, 3 << 20, &false.into()).unwrap();
+    knarr_copier::copy_tree(source, &clone, &Default::default()).unwrap();
     assert!(fs::read(clone.join("a")).unwrap() == fs::read(source.join("a")).unwrap());
     assert_eq!(before.saturating_sub(free()) < 1 << 20, fs_type == "xfs", "{fs_type}");
     write(&clone, "b", 2).expect_err(fs_type);

@@ -144,6 +144,8 @@ pub struct Config {
     /// Every kind that can be watched and deleted, each at one version; the engine adds and removes
     /// custom ones.
     pub kinds: Vec<KindInfo>,
+    /// The custom kinds that the API server serves without a CRD.
+    pub predefined_kinds: Vec<KindInfo>,
     /// The enabled controllers, as in upstream's `--controllers`: `*`, `NAME`, `-NAME`. Empty
     /// enables all.
     pub controllers: Vec<String>,

@@ -25,6 +25,8 @@ pub const CUSTOM_KINDS: Resource = Resource::new("*", "*");
 #[derive(Default)]
 pub(crate) struct Definitions {
     kinds: BTreeMap<ObjectKey, KindInfo>,
+    /// The kinds that are served without a CRD, by the name that it would have.
+    predefined: BTreeMap<ObjectKey, KindInfo>,
     /// The kinds of aggregated APIs that are watched.
     pub(crate) aggregated: Vec<KindInfo>,
     /// Interned names: each is leaked once to make it static.
@@ -32,13 +34,23 @@ pub(crate) struct Definitions {
 }
 
 impl Definitions {
+    pub(crate) fn new(predefined: &[KindInfo]) -> Self {
+        let entry = |kind: &KindInfo| {
+            let name = alloc::format!("{}.{}", kind.resource.plural, kind.resource.group());
+            (ObjectKey::new("", name), kind.clone())
+        };
+        let predefined: BTreeMap<_, _> = predefined.iter().map(entry).collect();
+        Self { kinds: predefined.clone(), predefined, ..Self::default() }
+    }
+
     /// Adds, replaces or removes (`None`) a CRD. Returns its kind before and after.
     pub(crate) fn put(
         &mut self,
         object: &ObjectKey,
         definition: Option<&CachedObject>,
     ) -> (Option<KindInfo>, Option<KindInfo>) {
-        let new = definition.and_then(|crd| self.kind(&crd.tree()));
+        let defined = definition.and_then(|crd| self.kind(&crd.tree()));
+        let new = defined.or_else(|| self.predefined.get(object).cloned());
         let old = match &new {
             Some(kind) => self.kinds.insert(object.clone(), kind.clone()),
             None => self.kinds.remove(object),

@@ -106,7 +106,7 @@ pub struct Engine {
 
 impl Engine {
     /// Creates an engine. No controller runs before the resources that it watches have synced.
-    pub fn new(controllers: Vec<Controller>, config: Config) -> Self {
+    pub fn new(controllers: Vec<Controller>, mut config: Config) -> Self {
         let mut cache = InformerCache::default();
         let mut wakes = BTreeMap::<_, Vec<_>>::new();
         let mut custom_indexes = Vec::new();
@@ -124,6 +124,13 @@ impl Engine {
             }
         }
 
+        if wakes.contains_key(&CUSTOM_KINDS) {
+            for kind in &config.predefined_kinds {
+                cache.watch(kind.resource, &custom_indexes);
+                config.kinds.push(kind.clone());
+            }
+        }
+
         let queues = controllers.iter().map(|_| Queue::default()).collect();
         // The default guard catches no panic.
         let guard: Guard = |function| {
@@ -137,8 +144,8 @@ impl Engine {
             queues,
             wakes,
             cache,
+            definitions: Definitions::new(&config.predefined_kinds),
             config,
-            definitions: Definitions::default(),
             custom_indexes,
             since: None,
             turn: 0,

@@ -133,6 +133,12 @@ fn clean_up(cache: &InformerCache, crd: &CachedObject, tree: &Value, ctx: &Ctx<'
     let is_its_resource = |resource: &Resource| {
         Some(resource.plural) == spec.names().plural() && resource.group() == spec.group()
     };
+    // Removing a CSI driver's snapshot CRDs must not erase the snapshots of local volumes.
+    if ctx.config.predefined_kinds.iter().any(|kind| is_its_resource(&kind.resource)) {
+        let message = "the resource is also served without a definition, so its instances stay";
+        return remove_finalizer(crd, tree, ctx, "InstancesKept", message);
+    }
+
     let kind = ctx.config.kinds.iter().map(|kind| kind.resource).find(is_its_resource);
     let resource = match kind {
         Some(resource) if is_true(tree, "Established") => resource,

@@ -37,6 +37,7 @@ pub mod job;
 pub mod legacy_token_cleaner;
 mod live_read;
 pub mod local_path_provisioner;
+pub mod local_snapshots;
 pub mod namespace;
 mod namespace_aggregated;
 pub mod network_policy;
@@ -74,7 +75,9 @@ pub mod volume_protection;
 use alloc::vec::Vec;
 
 use knarr_api_core::Features;
-use knarr_reconcile_core::{Config, Controller};
+use knarr_pod_api_core::kept_volumes::RECORDS;
+use knarr_pod_api_core::volume_snapshots::{CLASSES, CONTENTS, SNAPSHOTS};
+use knarr_reconcile_core::{Config, Controller, KindInfo};
 
 /// All controllers. The garbage collector and the namespace controller watch one version of each
 /// kind in `config.kinds` that can be watched and deleted.
@@ -116,6 +119,7 @@ pub fn enabled_controllers(config: &Config) -> Vec<Controller> {
         job::controller(),
         legacy_token_cleaner::controller(),
         local_path_provisioner::controller(),
+        local_snapshots::controller(),
         namespace::controller(&namespaced),
         network_policy::controller(),
         node_ipam::controller(),
@@ -147,6 +151,22 @@ pub fn enabled_controllers(config: &Config) -> Vec<Controller> {
     controllers.extend(gated(config.features));
     controllers.retain(|controller| selection::is_enabled(controller.name, &config.controllers));
     controllers
+}
+
+/// The custom kinds that knarr's API server serves for local storage.
+pub fn local_storage_kinds() -> Vec<KindInfo> {
+    let kinds = [
+        ("KeptVolume", RECORDS),
+        ("VolumeSnapshot", SNAPSHOTS),
+        ("VolumeSnapshotClass", CLASSES),
+        ("VolumeSnapshotContent", CONTENTS),
+    ];
+    let info = |(kind, resource): (&str, _)| KindInfo {
+        kind: kind.into(),
+        resource,
+        namespaced: resource == SNAPSHOTS,
+    };
+    kinds.map(info).into()
 }
 
 /// The controllers whose feature gate is enabled and whose resource is served.

@@ -1,7 +1,8 @@
 //! The local-path provisioner: backs a claim with a directory on the node of its first Pod.
 //!
 //! A node publishes its volume directory in an annotation ([`VOLUMES_DIR`]); without it, the node
-//! gets no volumes. See [`keeping`] and [`removal`] for what becomes of a released volume.
+//! gets no volumes. See [`keeping`], [`record`] and [`removal`] for what becomes of a released
+//! volume.
 //!
 //! A node creates a volume's directory only while the volume is marked [`UNUSED`]. The mark goes
 //! when a Pod has run on it, so that lost data is a failed mount and never an empty directory.
@@ -9,6 +10,7 @@
 
 mod keeping;
 mod on_node;
+mod record;
 mod removal;
 
 use alloc::borrow::ToOwned;
@@ -19,21 +21,23 @@ use core::ops::ControlFlow;
 
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Value, json};
-use knarr_pod_api_core::kept_volumes::{KEEP_DELETED, KEEP_PARAMETER};
-use knarr_pod_api_core::local_volumes::{CreateVolume, NODE_PATH, is_node_path};
+use knarr_pod_api_core::kept_volumes::{KEEP_DELETED, KEEP_PARAMETER, RECORDS};
+use knarr_pod_api_core::local_volumes::{CloneSource, CreateVolume, NODE_PATH, is_node_path};
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER as PROVISIONER, LOCAL_VOLUME_UNUSED as UNUSED,
     LOCAL_VOLUMES_DIR as VOLUMES_DIR, PROVISIONED_BY, PersistentVolume, PersistentVolumeClaim,
     SELECTED_NODE, StorageClass,
 };
+use knarr_pod_api_core::volume_snapshots::SNAPSHOTS;
 use knarr_reconcile_core::{
-    CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
-    Write,
+    CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan,
+    Wake, Watch, Write,
 };
 use knarr_views_core as api;
 use knarr_views_core::PersistentVolumeMode;
 
 use self::keeping::BY_KEEPING_HOST;
+pub(crate) use self::keeping::is_ephemeral;
 use self::on_node::PROVISIONING;
 use self::removal::BY_RELEASED_VOLUME;
 use crate::csi::without_finalizer;
@@ -42,6 +46,7 @@ use crate::fields::{
     NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS,
     STORAGE_CLASSES,
 };
+use crate::local_snapshots::snapshot_source;
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
@@ -54,8 +59,9 @@ pub fn controller() -> Controller {
             Watch::new(CLAIMS, Wake::Itself),
             Watch::new(VOLUMES, Wake::With(keeping::keys_of_volume))
                 .with_indexes(&[BY_KEEPING_HOST]),
+            Watch::new(CUSTOM_KINDS, Wake::With(keys_of_custom)).with_indexes(&[BY_KEEPING_HOST]),
             Watch::new(NAMESPACES, Wake::Nobody),
-            Watch::new(STORAGE_CLASSES, Wake::Nobody),
+            Watch::new(STORAGE_CLASSES, Wake::With(keys_of_class)),
             Watch::new(NODES, Wake::With(keys_of_node)).with_indexes(&[BY_RELEASED_VOLUME]),
             Watch::new(PODS, Wake::With(keys_of_pod)).with_indexes(&[BY_VOLUME_CLAIM]),
         ]),
@@ -67,6 +73,30 @@ fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let mut keys = removal::keys_of_node(cache, delta);
     keys.extend(delta.new.and_then(|node| keeping::key_of_node(cache, node)));
     keys
+}
+
+/// A KeptVolume's keys, or the claims that restore a VolumeSnapshot.
+fn keys_of_custom(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let ObjectKey { namespace, name } = &*delta.latest().key;
+    let restores_it = |claim: &&CachedObject| {
+        claim.facts::<PersistentVolumeClaim>().snapshot_source.as_deref() == Some(name)
+    };
+
+    match delta.resource {
+        RECORDS => keeping::keys_of_volume(cache, delta),
+        SNAPSHOTS => {
+            let claims = cache.in_namespace(CLAIMS, namespace).filter(restores_it);
+            claims.map(|claim| Key::new(CLAIMS, claim.key.clone())).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// The claims that restore a snapshot. Others change once their class exists.
+fn keys_of_class(cache: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
+    let is_restore =
+        |it: &&CachedObject| it.facts::<PersistentVolumeClaim>().snapshot_source.is_some();
+    cache.all(CLAIMS).filter(is_restore).map(|claim| Key::new(CLAIMS, claim.key.clone())).collect()
 }
 
 /// The claims of a Pod that has started.
@@ -118,30 +148,33 @@ fn update_marks(cache: &InformerCache, claim: &CachedObject, volume: &CachedObje
 }
 
 /// The volume of a bound claim. One that was handed back is named after an earlier claim.
-fn bound_volume<'a>(cache: &'a InformerCache, claim: &CachedObject) -> Option<&'a CachedObject> {
+pub(crate) fn bound_volume<'a>(
+    cache: &'a InformerCache,
+    claim: &CachedObject,
+) -> Option<&'a CachedObject> {
     let name = &*claim.facts::<PersistentVolumeClaim>().volume;
     let volume = cache.get(VOLUMES, &ObjectKey::new("", name))?;
     let claim_ref = volume.facts::<PersistentVolume>().claim.as_ref()?;
     (*claim_ref.uid == *claim.meta.uid).then_some(volume)
 }
 
-fn annotation(object: &CachedObject, name: &str) -> String {
+pub(crate) fn annotation(object: &CachedObject, name: &str) -> String {
     api::Object(&object.tree()).metadata().annotations()[name]
         .as_str()
         .unwrap_or_default()
         .to_owned()
 }
 
-fn is_ours(volume: &CachedObject) -> bool {
+pub(crate) fn is_ours(volume: &CachedObject) -> bool {
     &*volume.facts::<PersistentVolume>().provisioned_by == PROVISIONER
 }
 
-fn hostname(node: &CachedObject) -> &str {
+pub(crate) fn hostname(node: &CachedObject) -> &str {
     node.meta.labels.get(HOSTNAME).unwrap_or(&node.key.name)
 }
 
 /// The [`hostname`] of a volume's node.
-fn host_of(volume: &CachedObject) -> String {
+pub(crate) fn host_of(volume: &CachedObject) -> String {
     let tree = volume.tree();
     let affinity = api::PersistentVolume(&tree).spec().node_affinity().required();
     let term = affinity.node_selector_terms().next();
@@ -150,9 +183,12 @@ fn host_of(volume: &CachedObject) -> String {
 }
 
 fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    if key.resource == VOLUMES {
+        return record::reconcile(cache, &key.object, ctx);
+    }
+
     let Some(object) = cache.get(key.resource, &key.object) else { return Plan::none() };
     match key.resource {
-        VOLUMES => removal::reconcile(cache, object, ctx),
         NODES => keeping::reconcile_node(cache, object, ctx.now),
         _ => provision(cache, object, ctx),
     }
@@ -170,6 +206,9 @@ fn provision(cache: &InformerCache, cached_claim: &CachedObject, ctx: &Ctx<'_>) 
         return mark_used(cache, cached_claim, volume);
     }
 
+    if let Some(plan) = on_node::follow_snapshot(cache, cached_claim) {
+        return plan;
+    }
     let is_wanted = &*claim.provisioner == PROVISIONER && claim.volume.is_empty();
     if !is_wanted || cached_claim.meta.deleting() {
         return on_node::abandon(cache, cached_claim, &name);
@@ -252,8 +291,9 @@ fn create_volume(
     }
 
     match on_node::create(claim, &node.key.name, request, ctx) {
-        ControlFlow::Continue(path) => {
-            publish_volume(claim, class, new_volume(claim, class, node, name, &path))
+        ControlFlow::Continue((path, warning)) => {
+            let plan = publish_volume(claim, class, new_volume(claim, class, node, name, &path));
+            warning.into_iter().fold(plan, Plan::with_event)
         }
         ControlFlow::Break(plan) => plan,
     }
@@ -291,16 +331,17 @@ fn volume_request(
     } else {
         spec.data_source().json().is_object().then(|| spec.data_source().kind())
     };
-    let is_clone = claim.clone_source.is_some();
-    if !is_clone && let Some(kind) = source_kind {
+    let source = match snapshot_source(cache, cached_claim)? {
+        Some(handle) => Some(CloneSource { name: handle.name, is_unused: false }),
+        None => on_node::clone_source(cache, cached_claim, node)?,
+    };
+    if let Some(kind) = source_kind.filter(|_| source.is_none()) {
         if matches!(kind, "VolumeSnapshot" | "PersistentVolumeClaim") {
-            let message = "only a claim in the same namespace is supported as a data source";
-            return Err(message.to_owned());
+            return Err("a data source must be in the claim's namespace".to_owned());
         }
         return Ok(None);
     }
 
-    let source = on_node::clone_source(cache, cached_claim, node)?;
     let size = claim.terms.size.unsigned_abs();
     Ok(Some(CreateVolume { name, size, node_path, source }))
 }
@@ -316,6 +357,11 @@ fn failure(claim: &CachedObject, why: &str) -> Plan {
 
 /// Makes the scheduler pick a node again.
 fn reschedule(claim: &CachedObject, plan: Plan) -> Plan {
+    // Only one node has the snapshot.
+    if claim.facts::<PersistentVolumeClaim>().snapshot_source.is_some() {
+        return plan.back_off(on_node::FIRST_RETRY);
+    }
+
     let mut tree = match claim.meta.has_finalizer(PROVISIONING) {
         true => without_finalizer(claim, PROVISIONING),
         false => claim.tree(),

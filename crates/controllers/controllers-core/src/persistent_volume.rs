@@ -10,9 +10,9 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use knarr_api_core::ObjectKey;
-use knarr_json_core::{Value, json};
+use knarr_json_core::{Value, from_value, json};
 use knarr_pod_api_core::storage::{
-    BIND_COMPLETED, BOUND_BY_CONTROLLER, PersistentVolume, PersistentVolumeClaim,
+    BIND_COMPLETED, BOUND_BY_CONTROLLER, ClaimRef, PersistentVolume, PersistentVolumeClaim,
     STORAGE_PROVISIONER, StorageClass,
 };
 use knarr_reconcile_core::{
@@ -451,9 +451,10 @@ fn reconcile_volume(cache: &InformerCache, cached_volume: &CachedObject, ctx: &C
 /// Whether a Released volume is really still released. The phase lags behind a `claimRef` edit that
 /// offers the volume to another claim, and its data must not be deleted meanwhile.
 pub(crate) fn is_still_released(cache: &InformerCache, volume: &CachedObject) -> bool {
-    let Some(claim_ref) = facts(volume).claim.as_ref().filter(|claim| !claim.uid.is_empty()) else {
-        return false;
-    };
+    // It may be a KeptVolume, which has no facts.
+    let claim_ref = from_value::<ClaimRef>(volume.field(&["spec", "claimRef"])).ok();
+    let Some(claim_ref) = claim_ref.filter(|claim| !claim.uid.is_empty()) else { return false };
+
     let claim = cache.get(CLAIMS, &claim_ref.key()).filter(|claim| claim.meta.uid == claim_ref.uid);
     claim.is_none_or(|claim| {
         let bound_to = &*claim.facts::<PersistentVolumeClaim>().volume;

@@ -27,6 +27,7 @@ use knarr_views_core as api;
 
 use crate::facts::{Phase, Pod};
 use crate::fields::{DEVICE_CLASSES, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, drop_missing};
+use crate::local_snapshots::{self, BY_SNAPSHOT_NAMESPACE};
 
 /// The pseudo-resource of work queue keys whose recount may only raise the usage.
 const RAISE_ONLY: Resource = Resource::new("v1", "resourcequotas/status");
@@ -42,9 +43,11 @@ pub fn controller(resources: &[Resource]) -> Controller {
     let counted =
         resources.iter().chain([&CUSTOM_KINDS]).filter(|resource| **resource != RESOURCE_QUOTAS);
     let counted = counted.map(|resource| Watch::new(*resource, Wake::With(quotas_of)));
+    let contents = Watch::new(CUSTOM_KINDS, Wake::With(quotas_of_snapshot_content));
     let mut watches = Vec::from([Watch::new(RESOURCE_QUOTAS, Wake::With(key_of_quota))]);
     watches.push(Watch::new(DEFINITIONS, Wake::With(quotas_of_definition)));
     watches.push(Watch::new(DEVICE_CLASSES, Wake::With(quotas_of_device_class)));
+    watches.push(contents.with_indexes(&[BY_SNAPSHOT_NAMESPACE]));
     watches.extend(counted);
     Controller {
         name: "resourcequota-controller",
@@ -63,6 +66,13 @@ fn quotas_of_definition(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let name = format!("count/{}", delta.latest().key.name);
     let is_limited = |quota: &&CachedObject| quota.field(&["spec", "hard"]).get(&name).is_some();
     let quotas = cache.all(RESOURCE_QUOTAS).filter(is_limited);
+    quotas.map(|quota| Key::new(RESOURCE_QUOTAS, quota.key.clone())).collect()
+}
+
+/// The quotas towards which a local snapshot counts.
+fn quotas_of_snapshot_content(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let Some(namespace) = local_snapshots::quota_namespace(delta) else { return Vec::new() };
+    let quotas = cache.in_namespace(RESOURCE_QUOTAS, &namespace);
     quotas.map(|quota| Key::new(RESOURCE_QUOTAS, quota.key.clone())).collect()
 }
 
@@ -208,6 +218,7 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let quota = api::ResourceQuota(&tree);
     let related = Cached { cache, namespace: &cached_quota.key.namespace };
     let mut status = recount(&tree, &groups, objects, &related, ctx.now);
+    local_snapshots::add_usage(cache, quota, &mut status["used"]);
 
     // A usage that cannot be counted stays as it is, or absent.
     let hard = resource_list(quota.spec().hard());

@@ -5,15 +5,15 @@ use std::time::Duration;
 use jiff::SignedDuration;
 use knarr_json_core::{Value, json};
 use knarr_pod_api_core::kept_volumes::{
-    KEEP_DELETED, KEPT_UNTIL, NODE_GIVE_UP, NODE_KEPT, is_kept, unmark,
+    FINALIZER, KEEP_DELETED, KEPT_UNTIL, NODE_GIVE_UP, NODE_KEPT, is_kept,
 };
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER, LOCAL_VOLUMES_DIR, LOCAL_VOLUMES_RELEASED, PROVISIONED_BY,
 };
-use knarr_reconcile_core::{Change, Config, Engine};
+use knarr_reconcile_core::Config;
 
-use crate::sim::{Sim, kinds};
-use crate::stale_volumes::{cluster_with, put_stale, run_plans};
+use crate::sim::Sim;
+use crate::stale_volumes::{local_storage_cluster, put_stale, run_plans};
 
 fn node(name: &str, host: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name,
@@ -31,7 +31,7 @@ fn released(name: &str) -> Value {
 }
 
 fn cluster(default: &str) -> Sim {
-    let mut sim = cluster_with("local-path-provisioner");
+    let mut sim = local_storage_cluster(&["local-path-provisioner"], Config::default());
     sim.put(json!({"apiVersion": "v1", "kind": "Namespace",
         "metadata": {"name": "kube-system", "annotations": {KEEP_DELETED: default}}}));
     sim.put(node("n1", "n1"));
@@ -41,7 +41,7 @@ fn cluster(default: &str) -> Sim {
 fn with_kept_volume() -> Sim {
     let mut sim = cluster("true");
     put(&mut sim, released("pvc-b"));
-    assert!(is_kept(&first_volume(&sim)));
+    assert!(is_kept(&first_volume(&sim)) && sim.all("persistentvolumes").is_empty());
     sim
 }
 
@@ -65,8 +65,13 @@ fn pass_hours(sim: &mut Sim, hours: i64) {
     run_plans(sim);
 }
 
+/// The PersistentVolumes and KeptVolumes.
+fn volumes(sim: &Sim) -> Vec<Value> {
+    [sim.all("persistentvolumes"), sim.all("keptvolumes")].concat()
+}
+
 fn first_volume(sim: &Sim) -> Value {
-    sim.all("persistentvolumes").remove(0)
+    volumes(sim).remove(0)
 }
 
 fn node_annotation(sim: &Sim, name: &str) -> String {
@@ -141,23 +146,17 @@ fn expired_volume_stays_until_its_node_has_removed_the_directory() {
     assert_eq!(node_annotation(&sim, LOCAL_VOLUMES_RELEASED), "pvc-b");
 
     annotate_first(&mut sim, "nodes", LOCAL_VOLUMES_RELEASED, "");
-    assert!(sim.all("persistentvolumes").is_empty());
+    assert!(volumes(&sim).is_empty());
     assert_eq!(node_annotation(&sim, NODE_KEPT), "");
 }
 
 fn restart(sim: &mut Sim, retention: Duration) {
-    let config =
-        Config { kinds: kinds(), kept_volume_retention: Some(retention), ..Config::default() };
-    let mut controllers = knarr_controllers_core::enabled_controllers(&config);
-    controllers.retain(|controller| controller.name == "local-path-provisioner");
+    let config = Config { kept_volume_retention: Some(retention), ..Config::default() };
+    sim.engine = local_storage_cluster(&["local-path-provisioner"], config).engine;
 
-    sim.engine = Engine::new(controllers, config);
-    for resource in sim.engine.resources() {
-        sim.engine.handle(resource, &Change::Synced(1));
-    }
     let now = sim.now.to_string();
     annotate_first(sim, "nodes", "listed", &now);
-    annotate_first(sim, "persistentvolumes", "listed", &now);
+    annotate_first(sim, "keptvolumes", "listed", &now);
 }
 
 #[test]
@@ -183,7 +182,7 @@ fn restart_without_history_purges_the_kept_volumes() {
 #[test]
 fn unreadable_expiry_purges_nothing() {
     let mut sim = with_kept_volume();
-    annotate_first(&mut sim, "persistentvolumes", KEPT_UNTIL, "next week");
+    annotate_first(&mut sim, "keptvolumes", KEPT_UNTIL, "next week");
     pass_hours(&mut sim, 48);
     assert!(is_kept(&first_volume(&sim)));
 }
@@ -193,7 +192,6 @@ fn stale_cache_does_not_purge_a_volume_that_was_handed_back() {
     let mut sim = with_kept_volume();
     let cached = first_volume(&sim);
     let mut live = cached.clone();
-    unmark(&mut live);
     live["status"]["phase"] = "Bound".into();
     put_stale(&mut sim, &cached, live.clone());
 
@@ -212,7 +210,7 @@ fn node_lists_the_oldest_first_and_gives_up_only_its_own_volumes() {
 
     for host in ["n1", "n2"] {
         put_annotated(&mut sim, node("n2", host), NODE_GIVE_UP, "pvc-a");
-        assert!(sim.all("persistentvolumes").iter().all(is_kept), "{host}");
+        assert!(volumes(&sim).iter().all(is_kept), "{host}");
     }
 
     annotate_first(&mut sim, "nodes", NODE_GIVE_UP, "pvc-b");
@@ -242,6 +240,48 @@ fn policy_retain_ends_the_expiry() {
 
     assert!(first_volume(&sim)["metadata"]["deletionTimestamp"].is_null());
     assert_eq!(node_annotation(&sim, NODE_KEPT), "");
+    assert_eq!((sim.all("persistentvolumes").len(), volumes(&sim).len()), (1, 1));
+}
+
+#[test]
+fn record_that_is_offered_to_a_new_claim_becomes_a_persistent_volume() {
+    let mut sim = with_kept_volume();
+    let mut record = first_volume(&sim);
+    record["spec"]["claimRef"].as_object_mut().unwrap().remove("uid");
+    put(&mut sim, record.clone());
+
+    assert_eq!(Vec::from_iter(volumes(&sim).iter().map(|it| &it["kind"])), ["PersistentVolume"]);
+    assert_eq!(first_volume(&sim)["spec"], record["spec"]);
+    assert_eq!(node_annotation(&sim, LOCAL_VOLUMES_RELEASED), "");
+}
+
+#[test]
+fn restored_persistent_volume_ends_the_expiry_of_its_record() {
+    let mut sim = with_kept_volume();
+    let mut volume = released("pvc-b");
+    volume["status"]["phase"] = "Bound".into();
+    put(&mut sim, volume);
+    pass_hours(&mut sim, 48);
+
+    assert!(sim.all("keptvolumes").is_empty());
+    assert_eq!(node_annotation(&sim, LOCAL_VOLUMES_RELEASED), "");
+}
+
+#[test]
+fn volume_that_release_0_4_0_has_kept_stays_until_it_expires() {
+    let mut sim = cluster("true");
+    let mut volume = released("pvc-b");
+    volume["metadata"]["finalizers"] = json!([FINALIZER]);
+    put_annotated(&mut sim, volume, KEPT_UNTIL, "2026-01-01T12:00:00Z");
+
+    pass_hours(&mut sim, 11);
+    assert!(is_kept(&first_volume(&sim)));
+    assert_eq!(node_annotation(&sim, NODE_KEPT), "pvc-b");
+
+    pass_hours(&mut sim, 1);
+    assert_eq!(node_annotation(&sim, LOCAL_VOLUMES_RELEASED), "pvc-b");
+    annotate_first(&mut sim, "nodes", LOCAL_VOLUMES_RELEASED, "");
+    assert!(volumes(&sim).is_empty());
 }
 
 #[test]

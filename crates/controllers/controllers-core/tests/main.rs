@@ -6,6 +6,7 @@ mod cron_job;
 mod golden;
 mod growth;
 mod kept_volumes;
+mod local_snapshots;
 mod network_policy;
 mod node_heartbeat;
 mod plan_size;

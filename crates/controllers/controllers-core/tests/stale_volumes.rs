@@ -1,7 +1,7 @@
 //! The controllers of volumes and devices do nothing irreversible on the basis of a stale cache.
 
 use knarr_json_core::{Value, json};
-use knarr_reconcile_core::{Change, Config};
+use knarr_reconcile_core::{Change, Config, Engine};
 
 use crate::sim::{self, Sim, resource_of};
 
@@ -101,4 +101,19 @@ fn devices_of_a_recreated_pod_stay_allocated() {
     let plans = run_plans(&mut sim);
 
     assert_eq!(sim.all("resourceclaims"), before, "{plans}");
+}
+
+/// These controllers, with an API server that serves the kinds of local storage.
+pub fn local_storage_cluster(names: &[&str], config: Config) -> Sim {
+    let predefined_kinds = knarr_controllers_core::local_storage_kinds();
+    let config = Config { kinds: sim::kinds(), predefined_kinds, ..config };
+    let mut controllers = knarr_controllers_core::enabled_controllers(&config);
+    controllers.retain(|candidate| names.contains(&candidate.name));
+
+    let mut sim = Sim::new(Vec::new());
+    sim.engine = Engine::new(controllers, config);
+    for resource in sim.engine.resources() {
+        sim.engine.handle(resource, &Change::Synced(1));
+    }
+    sim
 }

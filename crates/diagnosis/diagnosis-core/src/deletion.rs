@@ -20,6 +20,8 @@ use crate::{
 const FINALIZERS: &[(&str, &str)] = &[
     ("foregroundDeletion", "waiting for its dependents to be deleted"),
     ("local-path.knarr.io/kept", "waiting for its node to remove the data"),
+    ("local-path.knarr.io/snapshot", "waiting for the claims that are restored from it"),
+    ("local-path.knarr.io/snapshotting", "waiting until its snapshot is taken"),
     ("orphan", "waiting for its dependents to be orphaned"),
     ("kubernetes.io/pvc-protection", "Pods still use it"),
     ("kubernetes.io/pv-protection", "a claim is still bound to it"),
@@ -131,7 +133,7 @@ fn users(claim: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     users.map(|pod| pod.detail("uses it").remedy(release_remedy(&pod, cluster))).collect()
 }
 
-/// How to end a Pod's use of a terminating claim.
+/// The advice for a Pod that keeps a claim from being deleted.
 fn release_remedy(pod: &Object<'_>, cluster: &Snapshot) -> String {
     const CAVEAT: &str = "only if the claim's data may be deleted";
     let flag = pod.namespace_flag();

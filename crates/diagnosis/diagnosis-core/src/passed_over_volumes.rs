@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::encoded;
-use knarr_pod_api_core::kept_volumes::{KEPT_UNTIL, is_kept};
+use knarr_pod_api_core::kept_volumes::{KEPT_UNTIL, RECORDS, first_created, is_kept};
 use knarr_pod_api_core::storage::volume_claim;
 use knarr_views_core::PersistentVolumePhase;
 
@@ -38,8 +38,10 @@ pub(crate) fn of_claim(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding
     let bound = volumes.iter().find(|it| it.name() == claim.as_claim().spec().volume_name())?;
 
     // After a recovery, the kept volume is the newer and empty one.
-    let created = |volume: &Object<'_>| volume.metadata().creation_timestamp();
-    let predecessors = volumes.iter().filter(|volume| {
+    let created = |volume: &Object<'_>| first_created(volume.tree);
+    let path = format!("{}?limit={MAX_VOLUMES}", RECORDS.path(""));
+    let records = listed("keptvolume", &path, cluster);
+    let predecessors = volumes.iter().chain(&records).filter(|volume| {
         let holder = volume.as_volume().spec().claim_ref();
         is_kept(volume.tree)
             && (holder.namespace(), holder.name()) == (claim.namespace(), claim.name())

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use knarr_cri::{
-    ContainerDetails, CriError, ImageDetails, ImageExtensions, ImageFsInfo, ImageService,
+    ContainerDetails, CriError, ImageDetails, ImageExtensions, ImageFsInfo, ImageService, Pause,
     PullProgress, RuntimeService,
 };
 use knarr_cri_core::{
@@ -64,6 +64,18 @@ instrument! {
     RuntimeService {
         fn attaches_networks(&self) -> bool {
             self.0.attaches_networks()
+        }
+
+        fn pause_writers(
+            &self,
+            volumes: &[String],
+            limit: Duration,
+        ) -> Option<std::io::Result<Box<dyn Pause>>> {
+            self.0.pause_writers(volumes, limit)
+        }
+
+        fn pause_end(&self, id: &str) -> Option<Instant> {
+            self.0.pause_end(id)
         }
 
         fn network_namespace(&self, id: &str) -> Option<String> {

@@ -1,12 +1,17 @@
 //! The directories on this node that back local-path PersistentVolumes.
 //! `knarr_controllers_core::local_path_provisioner` decides which exist and which are deleted.
 
-mod creation;
+mod copies;
 mod directories;
+mod export;
+mod import;
+mod jobs;
 mod kept;
 mod removal;
+mod requests;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_csi_core::volume_size;
@@ -21,9 +26,11 @@ use rustix::fs::statvfs;
 use tokio::time::Instant;
 use tracing::warn;
 
-pub(crate) use self::creation::{Jobs, serve};
+pub use self::copies::mounted_volumes;
 use self::directories::VolumeDirs;
+pub(crate) use self::jobs::Jobs;
 pub use self::kept::{kept_volume_dirs, remove_kept_volumes};
+pub(crate) use self::requests::{serve, serves};
 use crate::agent::{Node, NodeConfig, blocking};
 use crate::csi;
 
@@ -59,9 +66,14 @@ fn coarse(number: u64) -> u64 {
     number >> small << small
 }
 
-/// Removes and expands the node's volumes as requested. Never returns.
-pub(crate) async fn maintain(node: &Node) {
-    tokio::join!(removal::follow_requests(node), kept::monitor(node), clean_up_and_expand(node));
+/// Removes, expands and exports the node's volumes as requested. Never returns.
+pub(crate) async fn maintain(node: &Arc<Node>) {
+    tokio::join!(
+        removal::follow_requests(node),
+        kept::monitor(node),
+        clean_up_and_expand(node),
+        export::serve_socket(node)
+    );
 }
 
 /// Removes abandoned volumes, and raises the quotas of those whose claims were expanded.

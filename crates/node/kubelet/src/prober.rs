@@ -24,6 +24,8 @@ use tokio::time::timeout;
 use crate::agent::Node;
 use crate::probe_tls;
 
+/// The interval of a probe while its Pod is paused.
+const PAUSED_RETRY: Duration = Duration::from_millis(100);
 /// The most bytes read of a response body or a command's output.
 const MAX_OUTPUT: usize = 10 * 1024;
 const MAX_REDIRECTS: u32 = 10;
@@ -56,8 +58,21 @@ impl From<RequestError> for Outcome {
     }
 }
 
-/// Runs a probe with a timeout.
+/// Runs a probe with a timeout. One that fails while a snapshot pauses its Pod runs again.
 pub(crate) async fn probe(node: &Arc<Node>, id: &str, check: &Check, within: Duration) -> Outcome {
+    loop {
+        let began = std::time::Instant::now();
+        let outcome = probe_once(node, id, check, within).await;
+
+        let was_paused = node.runtime.pause_end(id).is_some_and(|end| end >= began);
+        if !was_paused || matches!(outcome, Outcome::Success | Outcome::Warning(_)) {
+            return outcome;
+        }
+        tokio::time::sleep(PAUSED_RETRY).await;
+    }
+}
+
+async fn probe_once(node: &Arc<Node>, id: &str, check: &Check, within: Duration) -> Outcome {
     let limit = format!("{}s", within.as_secs());
     match check {
         Check::Exec(command) => exec(node, id, command, within).await,

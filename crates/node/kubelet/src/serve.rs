@@ -21,7 +21,6 @@ use knarr_kubelet_core::stats::{self, NodeStats};
 use knarr_metrics::zpages::Component;
 use knarr_metrics::{CONTENT_TYPE as TEXT, health_checked, slis_page, zpage};
 use knarr_pki::{Clients, Trust};
-use knarr_pod_api_core::local_volumes::CREATE_PATH;
 use knarr_typed_core::{Pod, Typed};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -331,7 +330,7 @@ async fn session(
         ["csi", driver, service, method] if request.method() == http::Method::POST => {
             csi::call(node, driver, &format!("{service}/{method}"), request).await
         }
-        _ if path == CREATE_PATH && request.method() == http::Method::POST => {
+        _ if local_volumes::serves(path) && request.method() == http::Method::POST => {
             local_volumes::serve(node, request).await
         }
         ["podFacts", namespace, name, uid] if request.method() == http::Method::GET => {

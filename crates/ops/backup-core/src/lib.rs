@@ -11,6 +11,7 @@ extern crate std;
 
 pub mod listing;
 pub mod parts;
+pub mod retention;
 pub mod timetable;
 pub mod warnings;
 pub mod xml;

@@ -28,6 +28,10 @@ pub enum Reason {
     Special,
     /// It is the directory of a bound volume of this machine, and does not exist.
     Absent,
+    /// Its volume was read without a snapshot while Pods used it. The path is the cause.
+    Torn,
+    /// Its volume is on another machine, which did not send it. The path is the cause.
+    Unreachable,
     /// A reason of a later release.
     #[serde(other)]
     Unknown,
@@ -35,14 +39,22 @@ pub enum Reason {
 
 impl Reason {
     /// The reasons that this release records, with their values in the label of a metric.
-    pub const LABELS: [(Self, &str); 6] = [
+    pub const LABELS: [(Self, &str); 8] = [
         (Self::Changed, "changed"),
         (Self::Vanished, "vanished"),
         (Self::New, "new"),
         (Self::Skipped, "skipped"),
         (Self::Special, "special"),
         (Self::Absent, "absent"),
+        (Self::Torn, "torn"),
+        (Self::Unreachable, "unreachable"),
     ];
+
+    /// The reason with this label.
+    pub fn parse(label: &str) -> Self {
+        let known = Self::LABELS.into_iter().find(|(_, known)| *known == label);
+        known.map_or(Self::Unknown, |(reason, _)| reason)
+    }
 
     fn description(self) -> &'static str {
         match self {
@@ -56,6 +68,8 @@ impl Reason {
             Self::Absent => {
                 "it is not on this machine, and missing from the backup; mount its disk"
             }
+            Self::Torn => "it was copied file by file while in use, and may be torn",
+            Self::Unreachable => "its node did not send it, so it is missing from the backup",
             Self::Unknown => "files may be missing from the backup or inconsistent",
         }
     }
@@ -96,6 +110,26 @@ impl Warnings {
     /// The number of files with a reason.
     pub fn count(&self, reason: Reason) -> u64 {
         self.count_where(|it| it == reason)
+    }
+
+    /// The reasons for which a volume's data is in doubt.
+    pub fn doubts(&self, volume: &str) -> impl Iterator<Item = Reason> {
+        let groups = self.0.iter().filter(move |group| group.volume.as_deref() == Some(volume));
+        groups.map(|group| group.reason).filter(|reason| *reason != Reason::Special)
+    }
+
+    /// The volumes that exist, but are not in the backup.
+    pub fn missing_volumes(&self) -> impl Iterator<Item = &str> {
+        let is_missing =
+            |group: &&Group| matches!(group.reason, Reason::Absent | Reason::Unreachable);
+        self.0.iter().filter(is_missing).filter_map(|group| group.volume.as_deref())
+    }
+
+    /// Only the warnings of the volumes that are wanted.
+    #[must_use]
+    pub fn of_volumes(mut self, is_wanted: impl Fn(&str) -> bool) -> Self {
+        self.0.retain(|group| group.volume.as_deref().is_some_and(&is_wanted));
+        self
     }
 
     fn count_where(&self, is_counted: impl Fn(Reason) -> bool) -> u64 {

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | 1 | `state.db` (etcd's snapshot format), `history/`, `files/`, `etc/knarr/`, [`KEPT`] |
 //! | 2 | also `volumes/NAME/…`; the control plane's entries may be missing |
+//! | 3 | volumes with holes, extended attributes or FIFOs, incomplete ones, or other machines' |
 //!
 //! A backup gets the lowest version that can hold it, so that older releases restore it. Later
 //! versions must keep the container and the manifest's `version`, by which this one refuses them.
@@ -21,13 +22,14 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use knarr_backup_core::warnings::Warnings;
+use knarr_copier::archive::{Encoded, Kind, Member, append, pax_records};
 use knarr_gostd_core::hex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use tar::{Archive, Builder, Entry, EntryType, Header};
+use tar::{Archive, Builder, Entry, Header};
 
 /// The newest version that this release reads.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 /// The state, in the format of `etcdctl snapshot save`.
 pub const STATE: &str = "state.db";
 const MANIFEST: &str = "sums.json";
@@ -87,8 +89,14 @@ pub struct Volume {
     /// The child node of `up --nodes` that the volume belongs to; `None` for the machine's own
     /// node.
     pub further_node: Option<String>,
+    /// The volume's node, if that is on another machine than the one that made the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_node: Option<String>,
     /// Its original path, as in its PersistentVolume.
     pub path: PathBuf,
+    /// The most bytes that its node may send, if that is on another machine.
+    #[serde(skip)]
+    pub max_bytes: Option<u64>,
 }
 
 struct HashingReader<'a, R>(R, &'a mut Sha256);
@@ -105,7 +113,10 @@ impl<R: Read> Read for HashingReader<'_, R> {
 pub struct Writer<'a> {
     tar: Builder<GzEncoder<&'a mut dyn Write>>,
     sums: BTreeMap<String, String>,
-    volumes_sum: Sha256,
+    /// `None` until a volume's entry is added.
+    volumes_sum: Option<Sha256>,
+    /// Whether an entry of a volume needs version 3.
+    has_new_entries: bool,
     /// The entries' modification time, in seconds since 1970.
     at: u64,
 }
@@ -114,7 +125,7 @@ impl<'a> Writer<'a> {
     /// `at` is the modification time of the entries, in seconds since 1970.
     pub fn new(out: &'a mut dyn Write, at: u64) -> Self {
         let tar = Builder::new(GzEncoder::new(out, Compression::fast()));
-        Self { tar, sums: BTreeMap::new(), volumes_sum: Sha256::new(), at }
+        Self { tar, sums: BTreeMap::new(), volumes_sum: None, has_new_entries: false, at }
     }
 
     /// Adds a file of the control plane.
@@ -129,46 +140,42 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Adds a file or directory below `volumes/`.
-    pub(super) fn add_to_volume(
-        &mut self,
-        mut header: Header,
-        path: &Path,
-        from: impl Read,
-    ) -> io::Result<()> {
-        self.volumes_sum.update(path.as_os_str().as_encoded_bytes());
-        self.tar.append_data(&mut header, path, HashingReader(from, &mut self.volumes_sum))
-    }
+    /// Adds a member below `volumes/`.
+    pub(super) fn add_member(&mut self, member: &Member, data: impl Read) -> io::Result<()> {
+        let encoded = Encoded::of(member);
+        self.has_new_entries |= !encoded.records.is_empty() || member.kind == Kind::Fifo;
 
-    /// Adds a symbolic or hard link below `volumes/`.
-    pub(super) fn add_link(
-        &mut self,
-        mut header: Header,
-        path: &Path,
-        target: &Path,
-    ) -> io::Result<()> {
-        let target = target.as_os_str().as_encoded_bytes();
-        // `append_link` would normalise a short target, and turn `a//b/.` into `a/b`.
-        if header.set_link_name_literal(target).is_err() {
-            let mut long = Header::new_gnu();
-            long.set_entry_type(EntryType::GNULongLink);
-            long.set_size(target.len() as u64 + 1);
-            self.tar.append_data(&mut long, "@LongLink", target.chain(&[0][..]))?;
-        }
-
-        self.add_to_volume(header, path, io::empty())
+        let sum = self.volumes_sum.get_or_insert_default();
+        add_to_sum(sum, &member.path, &encoded.records);
+        sum.update(&encoded.map);
+        append(&mut self.tar, member, &encoded, HashingReader(data, sum))
     }
 
     /// Ends the file with a manifest, whose version and sums are filled in here.
     pub fn finish(mut self, mut manifest: Manifest) -> io::Result<()> {
-        let has_volumes = !manifest.volumes.is_empty();
-        manifest.version = if has_volumes || !self.sums.contains_key(STATE) { 2 } else { 1 };
+        let has_volumes = self.volumes_sum.is_some();
+        // An earlier release would restore another machine's volumes here.
+        let is_new = self.has_new_entries
+            || manifest.volumes.iter().any(|volume| volume.other_node.is_some())
+            || has_volumes == manifest.volumes.is_empty();
+        manifest.version = match (is_new, has_volumes || !self.sums.contains_key(STATE)) {
+            (true, _) => 3,
+            (false, true) => 2,
+            (false, false) => 1,
+        };
         manifest.sums = std::mem::take(&mut self.sums);
-        manifest.volumes_sum = has_volumes.then(|| hex::encode(&self.volumes_sum.finalize_reset()));
+        manifest.volumes_sum = self.volumes_sum.take().map(|sum| hex::encode(&sum.finalize()));
+
         let text = serde_json::to_vec(&manifest)?;
         self.add(MANIFEST, text.len() as u64, &text[..])?;
         self.tar.into_inner()?.finish()?.flush()
     }
+}
+
+/// Adds what precedes an entry's data to the sum of the volumes.
+fn add_to_sum(sum: &mut Sha256, path: &Path, records: &[(String, String)]) {
+    sum.update(path.as_os_str().as_encoded_bytes());
+    records.iter().for_each(|(key, value)| sum.update(format!("{key}={value}\n")));
 }
 
 /// A verified backup, without the contents of its volumes.
@@ -195,9 +202,6 @@ pub(crate) fn visit(
     let mut hasher = Sha256::new();
     let mut unzipped = GzDecoder::new(HashingReader(file, &mut hasher));
     let mut tar: Archive<&mut dyn Read> = Archive::new(&mut unzipped);
-    tar.set_preserve_permissions(true);
-    tar.set_preserve_ownerships(!knarr_mount::has_one_user());
-    tar.set_overwrite(false);
 
     tar.entries()?.try_for_each(|entry| visit(&mut entry?))?;
     // Gzip's checksum and age's last chunk are verified only at the end.
@@ -218,7 +222,7 @@ pub fn read(file: impl Read) -> io::Result<Content> {
             unexpected_path.get_or_insert(path);
         } else if path.starts_with(VOLUMES) {
             let sum = volumes_sum.get_or_insert_with(Sha256::new);
-            sum.update(path.as_os_str().as_encoded_bytes());
+            add_to_sum(sum, &path, &pax_records(entry)?);
             io::copy(&mut HashingReader(entry, sum), &mut io::sink())?;
         } else {
             let mut bytes = Vec::new();
@@ -317,7 +321,7 @@ mod tests {
     fn newer_damaged_and_escaping_backups_are_refused() {
         let escape = json!({"volumes": [{"name": "..", "path": "/"}]});
         for (entry, manifest, expected) in [
-            ("future", json!({"version": 3, "sums": "changed"}), "its format is version 3"),
+            ("future", json!({"version": 4, "sums": "changed"}), "its format is version 4"),
             ("future", json!({"version": 2}), "unexpected entry future"),
             ("volumes/a/b", json!({"version": 2}), "checksum mismatch"),
             ("token", escape, "invalid volume or node name"),

@@ -75,9 +75,14 @@ impl RestoreTarget {
         self.server.get_or_init(|| Arc::downgrade(server));
     }
 
+    /// The API server, once it has started.
+    pub(crate) fn server(&self) -> Option<Arc<Server>> {
+        self.server.get().and_then(Weak::upgrade)
+    }
+
     /// The API server, if values have to be encrypted.
     fn encryption(&self) -> Result<Option<Arc<Server>>, Error> {
-        match self.server.get().and_then(Weak::upgrade) {
+        match self.server() {
             _ if !self.encrypts => Ok(None),
             None => Err(Error::Restore(
                 "the API server has not loaded its encryption keys yet".to_owned(),

@@ -10,9 +10,11 @@ mod error;
 pub mod format;
 pub mod history;
 pub mod in_place;
+pub mod nodes;
+pub mod objects;
 pub mod s3;
 pub mod series;
 pub mod volumes;
 
 pub use error::Error;
-pub use knarr_backup_core::{timetable, warnings};
+pub use knarr_backup_core::{retention, timetable, warnings};

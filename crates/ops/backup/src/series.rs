@@ -1,7 +1,7 @@
 //! A server's scheduled backups in a directory or an S3 bucket.
 //!
-//! A backup's name holds its time, and appears only once it is complete. The destination is
-//! therefore the only state, and a file with another name is never deleted.
+//! A backup's name holds its time, and appears only once it is complete. A file with another
+//! name is never deleted.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -13,6 +13,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 use crate::Error;
+use crate::retention::Index;
 use crate::s3::{Credentials, Object};
 
 const SUFFIX: &str = "%Y%m%dT%H%M%SZ.knarr";
@@ -105,14 +106,15 @@ impl Series {
     }
 
     /// Deletes the oldest backups beyond `retention`, and the [fallback](Self::fallback) backups
-    /// that are older than all that remain. `latest` stays even if the clock went back.
-    pub fn prune(&self, latest: Timestamp, retention: usize) -> Result<(), Error> {
+    /// that are older than all that remain. `latest` stays even if the clock went back, and so do
+    /// those that `index` protects.
+    pub fn prune(&self, latest: Timestamp, retention: usize, index: &Index) -> Result<(), Error> {
         let mut others = self.list()?;
         others.retain(|time| time.as_second() != latest.as_second());
         let others = Vec::from_iter(others);
         let excess = others.len().saturating_sub(retention.saturating_sub(1));
         let (expired, kept) = others.split_at(excess);
-        self.delete_all(expired)?;
+        self.delete_all(expired.iter().filter(|time| !index.protects(time.as_second())))?;
 
         let oldest = kept.first().map_or(latest, |time| latest.min(*time));
         let fallback = self.fallback();
@@ -167,7 +169,7 @@ mod tests {
         for faults in ["empty-token", "empty-token page-size=2"] {
             let server = TestServer::start(faults);
             let series = in_s3(&server, &[1, 2, 3, 4, 5, 6, 7]);
-            series.prune(at(7), 5).unwrap();
+            series.prune(at(7), 5, &Default::default()).unwrap();
             assert_eq!(seconds(&series), [3, 4, 5, 6, 7], "{faults}");
         }
     }
@@ -176,10 +178,10 @@ mod tests {
     fn failed_listing_deletes_nothing_and_failed_deletion_does_not_stop_the_others() {
         let server = TestServer::start("deny-list deny-delete");
         let series = in_s3(&server, &[1, 2, 3, 4]);
-        series.prune(at(4), 1).unwrap_err();
+        series.prune(at(4), 1, &Default::default()).unwrap_err();
         assert_eq!(seconds(&series), [1, 2, 3, 4]);
 
-        series.prune(at(4), 1).unwrap_err();
+        series.prune(at(4), 1, &Default::default()).unwrap_err();
         assert_eq!(seconds(&series), [1, 4]);
     }
 
@@ -192,7 +194,7 @@ mod tests {
         assert!(named.fallback().location(at(9)) < named.location(at(1)));
         let back_up = |series: &Series, second| {
             series.add(at(second), |path| fs::write(path, "")).unwrap();
-            series.prune(at(second), 2).unwrap();
+            series.prune(at(second), 2, &Default::default()).unwrap();
         };
 
         back_up(&series, 10);
@@ -218,7 +220,7 @@ mod tests {
         let interrupted = |path: &str| fs::write(path, "").and::<()>(Err(io::Error::other("full")));
         series.add(at(50), interrupted).unwrap_err();
 
-        series.prune(at(10), 2).unwrap();
+        series.prune(at(10), 2, &Default::default()).unwrap();
         assert_eq!(seconds(&series), [10, 40]);
         assert!(dir.path().join("a-19700101T000040Z.knarr").exists());
         assert!(foreign.iter().all(|name| dir.path().join(name).exists()));
@@ -251,7 +253,7 @@ mod tests {
         let of = |id| Series::new(dir.path().to_str().unwrap(), "a", None).of_cluster(id);
         of(1).add(at(10), |path| fs::write(path, "")).unwrap();
         of(2).add(at(20), |path| fs::write(path, "")).unwrap();
-        of(2).prune(at(20), 1).unwrap();
+        of(2).prune(at(20), 1, &Default::default()).unwrap();
         assert_eq!(seconds(&of(1)), [10]);
     }
 }

@@ -288,7 +288,10 @@ impl ControlPlane {
 
         let chain = certificates::ca_chain(&self.ca_rotation.0, self.authority());
         let bundle = self.authority().bundle() + &chain;
-        let config = controller_manager::config(&bundle, &self.cluster_cidrs, controllers);
+        let mut config = controller_manager::config(&bundle, &self.cluster_cidrs, controllers);
+        if self.server.pipeline().serves_local_storage() {
+            config.predefined_kinds = knarr_controllers_core::local_storage_kinds();
+        }
         let server = self.server.clone();
         let signer = self.authority().signer();
 

@@ -8,8 +8,10 @@ use knarr_api_core::{Catalog, Features, OptionalResource, Resource};
 use knarr_apiserver::Server;
 use knarr_client::{Client, ClientError, discovery};
 use knarr_controller_manager::{ControllerManager, Gauges, Lease, lead};
+use knarr_controllers_core::local_storage_kinds;
 use knarr_controllers_core::selection::Origin;
 use knarr_pki::Signer;
+use knarr_pod_api_core::kept_volumes::RECORDS;
 use knarr_process::process::ShutdownSignal;
 use knarr_reconcile_core::{Config, KindInfo};
 
@@ -48,6 +50,9 @@ pub async fn discover(client: &Client, mut config: Config) -> Result<Config, Cli
         config.features = config.features.with_resource(optional, is_served);
     }
 
+    if !discovery::resources(client, RECORDS.api_version).await?.is_empty() {
+        config.predefined_kinds = local_storage_kinds();
+    }
     config.kinds = kinds(remote);
     config.kinds.retain(|kind| is_served(kind.resource.api_version, kind.resource.plural));
     Ok(config)

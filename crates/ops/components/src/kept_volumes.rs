@@ -2,19 +2,26 @@
 
 use knarr_api_core::json::{items, text};
 use knarr_api_core::{ObjectKey, Reason, Resource};
+use knarr_client::discovery::is_unserved;
 use knarr_client::{Client, ClientError};
 use knarr_json_core::{Value, json};
 use knarr_kubelet_core::kept_volumes::NODE_LOW_ON_SPACE;
-use knarr_pod_api_core::kept_volumes::{KEPT_SINCE, annotated_time, is_kept};
+use knarr_pod_api_core::kept_volumes::{KEPT_SINCE, RECORDS, annotated_time, is_kept, resource_of};
 use knarr_views_core::Node;
 
 const NODES: Resource = Resource::new("v1", "nodes");
 const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
 
-/// The kept PersistentVolumes, oldest first.
+/// The records of the kept volumes, oldest first.
 pub async fn list(client: &Client) -> Result<Vec<Value>, ClientError> {
-    let all = client.list(VOLUMES, "", "").await?;
-    let mut kept: Vec<Value> = items(&all, "/items").filter(|it| is_kept(it)).cloned().collect();
+    let volumes = client.list(VOLUMES, "", "").await?;
+    let records = match client.list(RECORDS, "", "").await {
+        Err(error) if is_unserved(&error) => Value::Null,
+        listed => listed?,
+    };
+
+    let all = items(&volumes, "/items").chain(items(&records, "/items"));
+    let mut kept: Vec<Value> = all.filter(|it| is_kept(it)).cloned().collect();
     kept.sort_by_cached_key(|volume| annotated_time(volume, KEPT_SINCE));
     Ok(kept)
 }
@@ -33,7 +40,7 @@ pub async fn purge(client: &Client, volume: &Value) -> Result<(), ClientError> {
     let version = text(volume, "/metadata/resourceVersion");
     let options = json!({"preconditions": {"resourceVersion": version}});
 
-    match client.delete(VOLUMES, &key, &options).await {
+    match client.delete(resource_of(volume), &key, &options).await {
         Err(error) if !error.is(Reason::NotFound) => Err(error),
         _ => Ok(()),
     }

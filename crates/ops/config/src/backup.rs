@@ -83,9 +83,12 @@ pub struct ScheduleFlags {
     backup_retention: u16,
     /// Include this machine's local volumes in scheduled backups.
     ///
-    /// Each backup is a full, file-by-file copy, so --backup-dir should be on another disk.
+    /// Each backup is a full copy, so --backup-dir should be on another disk.
     #[arg(long, requires = "backup_dir")]
     backup_volumes: bool,
+    /// Include the local volumes of all nodes in scheduled backups.
+    #[arg(long, requires = "backup_dir")]
+    backup_all_volumes: bool,
     /// Encrypt scheduled backups to this age public key. May be repeated.
     #[arg(long, value_name = "KEY", requires = "backup_schedule")]
     backup_recipient: Vec<String>,
@@ -101,8 +104,10 @@ pub struct BackupSchedule {
     pub retention: usize,
     /// The flags of `knarr backup`.
     pub arguments: Vec<String>,
-    /// The root of the node whose volumes are included, if they are.
-    pub volumes_root: Option<PathBuf>,
+    /// The flags that add volumes; none if they are not included.
+    pub volume_arguments: Vec<String>,
+    /// The file that records which backups hold each volume.
+    pub index: PathBuf,
 }
 
 impl ScheduleFlags {
@@ -136,13 +141,20 @@ impl ScheduleFlags {
         arguments.extend(self.backup_recipient.iter().map(|key| format!("--recipient={key}")));
         arguments.extend(endpoint.iter().map(|url| format!("--endpoint-url={url}")));
 
+        let mut volume_arguments = Vec::new();
+        if self.backup_volumes || self.backup_all_volumes {
+            let scope = if self.backup_all_volumes { "--all-volumes" } else { "--volumes" };
+            volume_arguments = vec![scope.to_owned(), format!("--root-dir={}", root.display())];
+        }
+
         let series = Series::new(&destination, server, endpoint);
         Ok(Some(BackupSchedule {
             schedule,
             series,
             retention: self.backup_retention.into(),
             arguments,
-            volumes_root: self.backup_volumes.then(|| root.to_owned()),
+            volume_arguments,
+            index: data_dir.join("backup-index.json"),
         }))
     }
 }

@@ -244,9 +244,11 @@ impl Completed {
 
         added.retain(|name, _| !given.values.contains_key(name) && line.takes(name));
         added.retain(|name, _| !COMMAND_LINE_ONLY.contains(&name.as_str()));
-        // The key is for `knarr backup`, and must not narrow a restore.
+        // These keys are for other commands, and must not change what is restored.
         if line.top == "restore" {
-            added.remove("volumes-only");
+            added.retain(|name, _| {
+                !["namespace", "overwrite", "volumes-only"].contains(&name.as_str())
+            });
         }
         if line.takes("disable") {
             keep_disabled(implied, added);

@@ -55,16 +55,19 @@ pub enum Request {
     Demote,
     /// Roll back to the state that follows.
     Revert,
+    /// Decode a namespace's objects in the state that follows.
+    Objects,
 }
 
 impl Request {
-    const ALL: [(&str, Self); 6] = [
+    const ALL: [(&str, Self); 7] = [
         ("sites", Self::Sites),
         ("outlook", Self::PreviewPromotion),
         ("promote", Self::Promote),
         ("remove", Self::Remove),
         ("demote", Self::Demote),
         ("go-back", Self::Revert),
+        ("objects", Self::Objects),
     ];
 
     fn word(self) -> &'static str {
@@ -145,6 +148,13 @@ async fn serve_connection(local_store: &LocalStore, stream: UnixStream) -> io::R
                 state,
             )
             .await
+        }
+        Some((_, Request::Objects)) => {
+            let mut request = Vec::new();
+            stream.read_to_end(&mut request).await?;
+            let target = local_store.target.clone();
+            let decode = move || knarr_backup::objects::answer(target.as_ref(), &request);
+            tokio::task::spawn_blocking(decode).await?
         }
         Some((_, request @ (Request::Remove | Request::Demote))) => {
             let mut id = String::new();

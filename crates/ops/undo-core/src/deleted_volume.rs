@@ -6,7 +6,7 @@
 use knarr_api_core::{ApiRequest, ClientError, Method, Reason};
 use knarr_history_core::{ObjectRef, Show, TimelineQuery, configuration, is_terminating, uid};
 use knarr_json_core::Value;
-use knarr_pod_api_core::kept_volumes::FINALIZER;
+use knarr_pod_api_core::kept_volumes::{FINALIZER, first_uid};
 use knarr_pod_api_core::local_volumes::{DELETING, is_local_path};
 use knarr_views_core::{PersistentVolume, PersistentVolumePhase, PersistentVolumeReclaimPolicy};
 
@@ -41,7 +41,8 @@ pub(crate) async fn fate(api: &mut impl Api, step: &Step) -> Result<Fate, Client
     let last = if is_gone { before_last_write(api, &object, Show::All).await? } else { live };
 
     let former = former_volume(api, step).await?;
-    let is_same = former.is_some_and(|it| uid(&last) == uid(&it) || Marker::of(&last).is_some());
+    let is_same =
+        former.is_some_and(|it| first_uid(&last) == first_uid(&it) || Marker::of(&last).is_some());
     if !is_same || !names_claim(&last, &step.object) {
         return Ok(Fate::Taken);
     }

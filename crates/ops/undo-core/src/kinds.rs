@@ -10,6 +10,9 @@ use crate::merge::{assign, unset};
 pub(crate) const CLAIMS: &str = "persistentvolumeclaims";
 pub(crate) const DEFINITIONS: &str = "customresourcedefinitions.apiextensions.k8s.io";
 pub(crate) const VOLUMES: &str = "persistentvolumes";
+pub(crate) const KEPT_VOLUMES: &str = "keptvolumes.storage.knarr.io";
+pub(crate) const SNAPSHOTS: &str = "volumesnapshots.snapshot.storage.k8s.io";
+pub(crate) const SNAPSHOT_CONTENTS: &str = "volumesnapshotcontents.snapshot.storage.k8s.io";
 const TOKEN: &str = "kubernetes.io/service-account-token";
 
 /// The fields in which the API server repeats a Job's UID.
@@ -73,7 +76,9 @@ pub(crate) fn loses_status(object: &ObjectRef, then: &Value) -> bool {
 
 /// Whether deleting an object can delete the data of volumes, or the objects of other users.
 pub(crate) fn holds_data(object: &ObjectRef) -> bool {
-    matches!(object.resource().as_str(), "namespaces" | DEFINITIONS | CLAIMS | VOLUMES)
+    let volumes = [CLAIMS, VOLUMES, KEPT_VOLUMES, SNAPSHOTS, SNAPSHOT_CONTENTS];
+    let resource = object.resource();
+    matches!(resource.as_str(), "namespaces" | DEFINITIONS) || volumes.contains(&resource.as_str())
 }
 
 /// The body that creates a deleted object again, without owners.

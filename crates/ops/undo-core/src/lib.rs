@@ -18,6 +18,7 @@
 extern crate alloc;
 
 mod api;
+mod backup;
 mod change;
 mod deleted_volume;
 mod earlier_deletions;
@@ -50,6 +51,7 @@ mod volume;
 mod workload;
 
 pub use api::Api;
+pub use backup::{Backup, BackupTarget, FromBackup, NewVolume, Restore};
 pub use change::USER_AGENT;
 pub use execute::execute;
 pub use filter::Filter;

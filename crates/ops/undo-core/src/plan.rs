@@ -177,6 +177,11 @@ impl Plan {
         }
     }
 
+    /// Adds lines to the preview.
+    pub fn add_notes(&mut self, notes: impl IntoIterator<Item = String>) {
+        self.notes.extend(notes.into_iter().map(|note| visible(&note)));
+    }
+
     /// Whether it has nothing to write. It may still have an outcome to check.
     pub fn is_empty(&self) -> bool {
         !self.steps.iter().any(Step::writes)

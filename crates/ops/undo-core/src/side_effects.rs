@@ -16,7 +16,7 @@ use knarr_views_core::{
 };
 
 use crate::api::{Api, StepError, get, list};
-use crate::kinds::VOLUMES;
+use crate::kinds::{KEPT_VOLUMES, VOLUMES};
 use crate::plan::{Action, Step};
 use crate::volume::{CLAIM_RESOURCE, is_deleted_on_release};
 use crate::workload::{PODS, ordinal_of, ordinals};
@@ -38,7 +38,9 @@ const ADOPTS: &str = "it would adopt Pods beyond its replicas and, with whenScal
 /// Why changing an object from `live` to `desired` would delete data, by these two alone.
 pub(crate) fn of_update(object: &ObjectRef, live: &Value, desired: &Value) -> Option<&'static str> {
     match object.resource().as_str() {
-        VOLUMES => of_volume_update(PersistentVolume(live), PersistentVolume(desired)),
+        VOLUMES | KEPT_VOLUMES => {
+            of_volume_update(PersistentVolume(live), PersistentVolume(desired))
+        }
         SETS => deletes_claims(StatefulSet(live), StatefulSet(desired)).then_some(SCALES_DOWN),
         _ => None,
     }

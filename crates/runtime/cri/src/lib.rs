@@ -23,9 +23,11 @@ pub use client::{CGROUP_PARENT, RemoteConfig, RemoteRuntime};
 pub use extensions::{ContainerDetails, ImageDetails, ImageExtensions, OomRecord, PullProgress};
 pub use host::CgroupManager;
 pub use image_fs::ImageFsInfo;
+pub use knarr_copier::Pause;
 pub use server::serve;
 
-use std::time::Duration;
+use std::io;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use knarr_cri_core::{
@@ -93,6 +95,21 @@ pub trait RuntimeService: Send + Sync {
 
     /// The path of a sandbox's own network namespace. No remote runtime reports it.
     fn network_namespace(&self, _pod_sandbox_id: &str) -> Option<String> {
+        None
+    }
+
+    /// Pauses the Pods that can write to these local volumes, for at most `limit`. It blocks.
+    /// `None` from a remote runtime, which would not end the pause if the kubelet died.
+    fn pause_writers(
+        &self,
+        _volumes: &[String],
+        _limit: Duration,
+    ) -> Option<io::Result<Box<dyn Pause>>> {
+        None
+    }
+
+    /// When the last pause of a container's Pod has ended, or will at the latest.
+    fn pause_end(&self, _container_id: &str) -> Option<Instant> {
         None
     }
 

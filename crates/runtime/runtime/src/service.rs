@@ -1,10 +1,10 @@
 //! CRI's RuntimeService over sandboxes, their network and their streams.
 
 use std::io::ErrorKind;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use knarr_cri::{Code, ContainerDetails, CriError, OomRecord, RuntimeService};
+use knarr_cri::{Code, ContainerDetails, CriError, OomRecord, Pause, RuntimeService};
 use knarr_cri_core::{
     AttachRequest, Container, ContainerAttributes, ContainerConfig, ContainerEventResponse,
     ContainerEventType, ContainerFilter, ContainerState, ContainerStats, ContainerStatus,
@@ -121,6 +121,18 @@ impl RuntimeService for Runtime {
 
     fn network_namespace(&self, id: &str) -> Option<String> {
         self.inner.sandboxes.config_and_netns(id).ok()?.1
+    }
+
+    fn pause_writers(
+        &self,
+        volumes: &[String],
+        limit: Duration,
+    ) -> Option<std::io::Result<Box<dyn Pause>>> {
+        Some(self.inner.sandboxes.pause_writers(volumes, limit))
+    }
+
+    fn pause_end(&self, id: &str) -> Option<Instant> {
+        self.inner.sandboxes.pause_end(id)
     }
 
     fn namespace_options(&self, id: &str) -> Option<NamespaceOption> {

@@ -158,6 +158,11 @@ impl Hierarchies {
         self.unified.as_ref().is_some_and(|point| under(point, path).join(file).exists())
     }
 
+    /// A cgroup's directory in the hierarchy of cgroup v2.
+    pub(crate) fn v2_dir(&self, path: &str) -> Option<PathBuf> {
+        self.unified.as_ref().map(|point| under(point, path))
+    }
+
     /// A cgroup's directory in the hierarchy of a v1 controller.
     fn v1_dir(&self, controller: &str, path: &str) -> Option<PathBuf> {
         let hierarchy =

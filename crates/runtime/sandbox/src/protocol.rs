@@ -3,20 +3,20 @@
 //! A request that is too long for a packet is passed as an in-memory file attached to an empty
 //! packet.
 //!
-//! A connection carries one request and its reply, except for [`Request::Subscribe`], which is
-//! answered by [`Reply::Hello`] and then by [`Reply::Exited`] for every exit. The standard streams
-//! of an `Exec` are passed with the request as descriptors, so the shim copies none of their bytes;
-//! a terminal's master is passed back with [`Reply::Started`]. The streams of an attachment, which
-//! lasts as long as its connection, are passed as descriptors too. An older shim answers unknown
-//! requests with [`Reply::Refused`]. `Hello` carries [`VERSION`], and the runtime must support
-//! every version that it may find.
+//! A connection carries one request and its reply, except for a pause, and for
+//! [`Request::Subscribe`], which is answered by [`Reply::Hello`] and then by [`Reply::Exited`] for
+//! every exit. The standard streams of an `Exec` are passed with the request as descriptors, so the
+//! shim copies none of their bytes; a terminal's master is passed back with [`Reply::Started`]. The
+//! streams of an attachment, which lasts as long as its connection, are passed as descriptors too.
+//! An older shim answers unknown requests with [`Reply::Refused`]. `Hello` carries [`VERSION`], and
+//! the runtime must support every version that it may find.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, IoSlice, IoSliceMut, Read, Seek, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use knarr_sandbox_core::spec::{ContainerSpec, MountKind, Process};
@@ -30,8 +30,8 @@ use serde::{Deserialize, Serialize};
 
 /// The version of this protocol and of the records that a shim reads. 2 added attach, 3 requests in
 /// files, 4 an image's `VOLUME`s, 5 image volumes (whose Pods had no shim before), 6 hooks and
-/// AppArmor.
-pub(crate) const VERSION: u32 = 6;
+/// AppArmor, 7 pauses.
+pub(crate) const VERSION: u32 = 7;
 /// How long a shim may take to answer: as long as the kubelet waits for a runtime.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(120);
 /// Largest message in a packet.
@@ -61,6 +61,11 @@ pub(crate) enum Request {
     /// Pass back the write end of the container's standard input, or its terminal, if it has one;
     /// answered by `Attached`.
     AttachInput { id: String, at_end: AtEnd },
+    /// Freeze all containers; answered by `Pausing`. The pause ends with `Resume`, with its
+    /// connection, with a `Stop`, or after `timeout_ms`. `Start` and `Exec` wait for that.
+    Pause { timeout_ms: u64 },
+    /// End this connection's pause; answered by `Done` if that has lasted until now.
+    Resume,
     /// End the shim; all containers must have ended.
     Shutdown,
 }
@@ -109,6 +114,10 @@ pub(crate) enum Reply {
     },
     /// The attachment lasts until its connection is closed.
     Attached,
+    /// The kernel is freezing the cgroups in these directories.
+    Pausing {
+        cgroups: Vec<PathBuf>,
+    },
     Done,
     /// No such container runs.
     NotRunning,

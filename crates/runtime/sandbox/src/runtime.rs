@@ -8,6 +8,7 @@
 mod adopt;
 mod details;
 mod labels;
+mod pause;
 mod pod_resources;
 mod resolv_conf;
 mod start;
@@ -15,15 +16,15 @@ mod status;
 mod unreadable;
 mod usage;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio as ChildStdio};
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
 use knarr_cri_core as cri;
 use knarr_cri_core::{
@@ -106,6 +107,8 @@ pub(crate) struct Inner {
     dir: PathBuf,
     hierarchies: Hierarchies,
     state: Mutex<State>,
+    /// Notified when a pause ends.
+    resumed: Condvar,
     events: Sender<Event>,
     node: u16,
     apparmor: AppArmor,
@@ -119,6 +122,12 @@ struct State {
     users: BTreeMap<String, IdRange>,
     containers: BTreeMap<String, Container>,
     unreadable: BTreeMap<String, unreadable::Unreadable>,
+    /// The volumes whose writers are paused.
+    paused_volumes: Vec<String>,
+    /// The sandboxes of those writers.
+    paused_sandboxes: BTreeSet<String>,
+    /// When the last pause of a sandbox has ended, or will at the latest.
+    pause_ends: BTreeMap<String, Instant>,
 }
 
 struct Sandbox {
@@ -218,6 +227,7 @@ impl Runtime {
             hierarchies: Hierarchies::detect().map_err(io_error("find the cgroup hierarchy"))?,
             dir: config.state_dir,
             state: Mutex::default(),
+            resumed: Condvar::new(),
             events,
             node: config.node,
             apparmor: AppArmor::detect(),
@@ -380,6 +390,7 @@ impl Runtime {
         state.containers.retain(|_, container| container.sandbox != id);
         state.sandboxes.remove(id);
         state.unreadable.remove(id);
+        state.pause_ends.remove(id);
         state.users.remove(id);
         Ok(())
     }

@@ -183,7 +183,9 @@ impl Cluster {
     pub fn with_features(features: Features) -> Cluster {
         let mut cluster = Cluster {
             keyspace: Shared(Arc::new(Mutex::new(Keyspace::new())), Arc::default()),
-            views: Arc::new(Views::with_features(Schema::enabled(features), features)),
+            views: Arc::new(
+                Views::with_features(Schema::enabled(features), features).with_local_storage(),
+            ),
             config: Arc::new(Config {
                 features,
                 // The scripts forge a signature by zeroing its end.
@@ -267,7 +269,9 @@ impl Cluster {
     pub fn set_version(&mut self, version: KubernetesVersion) {
         let features = self.config.features.at(version);
         Arc::make_mut(&mut self.config).features = features;
-        self.views = Arc::new(Views::with_features(Schema::enabled(features), features));
+        self.views = Arc::new(
+            Views::with_features(Schema::enabled(features), features).with_local_storage(),
+        );
 
         for wanted in default_roles::objects(features) {
             self.reconcile(&wanted);

@@ -64,7 +64,7 @@ const KINDS: [(&str, &str, &str, bool); 36] = [
 ];
 /// Kinds that the generic controllers do not watch: Events, which have their own controller, and
 /// custom kinds, which need a CRD.
-const OTHERS: [(&str, &str, &str, bool); 23] = [
+const OTHERS: [(&str, &str, &str, bool); 25] = [
     ("apiregistration.k8s.io/v1", "APIService", "apiservices", false),
     (
         "admissionregistration.k8s.io/v1",
@@ -93,6 +93,8 @@ const OTHERS: [(&str, &str, &str, bool); 23] = [
     ("storage.k8s.io/v1", "CSIStorageCapacity", "csistoragecapacities", true),
     ("snapshot.storage.k8s.io/v1", "VolumeSnapshot", "volumesnapshots", true),
     ("snapshot.storage.k8s.io/v1", "VolumeSnapshotContent", "volumesnapshotcontents", false),
+    ("snapshot.storage.k8s.io/v1", "VolumeSnapshotClass", "volumesnapshotclasses", false),
+    ("storage.knarr.io/v1", "KeptVolume", "keptvolumes", false),
 ];
 
 pub fn kinds() -> Vec<KindInfo> {
@@ -338,6 +340,7 @@ impl Sim {
             _ => live.clone(),
         };
         match subresource {
+            "" if live["status"].is_null() => drop(tree.as_object_mut().unwrap().remove("status")),
             "" => tree["status"] = live["status"].clone(),
             "finalize" => tree["spec"] = body["spec"].clone(),
             "scale" => tree["spec"]["replicas"] = body["spec"]["replicas"].clone(),
@@ -370,10 +373,12 @@ impl Sim {
         match ask {
             Ask::Get { resource, object, subresource } => {
                 let mut object = self.get(*resource, object).cloned().unwrap_or_default();
-                if *subresource == "scale" && !object.is_null() {
-                    let selector = LabelSelector::from_object(&object["spec"]["selector"]);
+                if !object.is_null() {
                     object["metadata"]["resourceVersion"] =
                         self.objects[&(*resource, key_of(&object))].1.to_string().into();
+                }
+                if *subresource == "scale" && !object.is_null() {
+                    let selector = LabelSelector::from_object(&object["spec"]["selector"]);
                     object["status"]["selector"] = selector.unwrap_or_default().to_string().into();
                 }
                 object

@@ -12,21 +12,18 @@ use jiff::Timestamp;
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Value, json};
 use knarr_pod_api_core::kept_volumes::{
-    FINALIZER, KEEP_DELETED, KEPT_SINCE, KEPT_UNTIL, NODE_GIVE_UP, NODE_KEPT, annotated_time,
-    is_kept, listed,
+    FINALIZER, KEEP_DELETED, KEPT_SINCE, KEPT_UNTIL, NODE_GIVE_UP, NODE_KEPT, RECORDS, RENEWED,
+    annotated_time, is_kept, listed, resource_of, to_record,
 };
-use knarr_pod_api_core::storage::PersistentVolume;
 use knarr_reconcile_core::{
     CachedObject, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Write,
 };
 use knarr_views_core as api;
 
-use super::{NAMESPACES, NODES, VOLUMES, VOLUMES_DIR, annotation, host_of, hostname};
+use super::{NAMESPACES, NODES, VOLUMES, VOLUMES_DIR, annotation, host_of, hostname, record};
 use crate::csi::with_finalizer;
 use crate::persistent_volume::is_still_released;
 
-/// A PersistentVolume's annotation: equals [`KEPT_SINCE`] if the retention began a second time.
-const RENEWED: &str = "local-path.knarr.io/renewed";
 const DEFAULT_RETENTION: Duration = Duration::from_hours(24);
 /// The longest wait before an expiry is checked again, since the clock may step.
 const RECHECK: Duration = Duration::from_hours(1);
@@ -42,6 +39,12 @@ fn keeping_host(volume: &CachedObject) -> Vec<String> {
     Vec::from_iter(volume.meta.has_finalizer(FINALIZER).then(|| host_of(volume)))
 }
 
+/// The records of a node's kept volumes, of both kinds.
+fn kept_on<'a>(cache: &'a InformerCache, host: &'a str) -> impl Iterator<Item = &'a CachedObject> {
+    let of_kind = move |resource| cache.by_index(resource, &BY_KEEPING_HOST, host);
+    [VOLUMES, RECORDS].into_iter().flat_map(of_kind)
+}
+
 /// The keys of a volume and, if it is or was kept, of its node.
 pub(super) fn keys_of_volume(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let mut keys = Vec::from([Key::new(VOLUMES, delta.latest().key.clone())]);
@@ -54,13 +57,13 @@ pub(super) fn keys_of_volume(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Ke
 
 /// A node's own key, if it has or lists kept volumes.
 pub(super) fn key_of_node(cache: &InformerCache, node: &CachedObject) -> Option<Key> {
-    let has_volumes = cache.by_index(VOLUMES, &BY_KEEPING_HOST, hostname(node)).next().is_some();
+    let has_volumes = kept_on(cache, hostname(node)).next().is_some();
     let has_list = !node.field(&["metadata", "annotations", NODE_KEPT]).is_null();
     (has_volumes || has_list).then(|| Key::new(NODES, node.key.clone()))
 }
 
 /// Whether a claim belongs to a generic ephemeral volume.
-pub(super) fn is_ephemeral(claim: &CachedObject) -> bool {
+pub(crate) fn is_ephemeral(claim: &CachedObject) -> bool {
     claim.meta.owner_references.iter().any(|owner| {
         let is_pod = &*owner.api_version == "v1" && &*owner.kind == "Pod";
         // With `whenScaled: Delete` a Pod also owns a StatefulSet's claim, named TEMPLATE-POD.
@@ -73,10 +76,13 @@ pub(super) fn is_ephemeral(claim: &CachedObject) -> bool {
 pub(super) fn earlier_volume_warning(cache: &InformerCache, claim: &CachedObject) -> Option<Event> {
     let ObjectKey { namespace, name } = &*claim.key;
     let is_earlier = |volume: &&CachedObject| {
-        let earlier = volume.facts::<PersistentVolume>().claim.as_ref();
-        volume.meta.has_finalizer(FINALIZER) && earlier.is_some_and(|it| it.key() == *claim.key)
+        let earlier = |field| volume.field(&["spec", "claimRef", field]);
+        volume.meta.has_finalizer(FINALIZER)
+            && earlier("name") == name.as_str()
+            && earlier("namespace") == namespace.as_str()
     };
-    let kept = cache.all(VOLUMES).filter(is_earlier).map(CachedObject::tree).filter(is_kept);
+    let volumes = cache.all(VOLUMES).chain(cache.all(RECORDS));
+    let kept = volumes.filter(is_earlier).map(CachedObject::tree).filter(is_kept);
     let until = kept.filter_map(|volume| annotated_time(&volume, KEPT_UNTIL)).max()?;
 
     let message = format!(
@@ -96,29 +102,40 @@ pub(super) fn begin(cache: &InformerCache, volume: &CachedObject, ctx: &Ctx<'_>)
         return None;
     }
 
-    keep(volume, with_finalizer(volume, FINALIZER), ctx)
+    // Where the API server has no KeptVolumes, the PersistentVolume is the record.
+    if !cache.watches(RECORDS) {
+        let write = |tree| Write::put_exact(VOLUMES, volume, "", tree);
+        return keep(volume, with_finalizer(volume, FINALIZER), write, ctx);
+    }
+    keep(volume, to_record(&volume.tree()), |tree| Write::create(RECORDS, "", tree), ctx)
 }
 
 /// Writes `tree` with a retention that begins now; `None` if the retention is zero.
-fn keep(volume: &CachedObject, mut tree: Value, ctx: &Ctx<'_>) -> Option<Plan> {
+fn keep(
+    volume: &CachedObject,
+    mut tree: Value,
+    write: impl FnOnce(Value) -> Write,
+    ctx: &Ctx<'_>,
+) -> Option<Plan> {
     let retention = ctx.config.kept_volume_retention.unwrap_or(DEFAULT_RETENTION);
     if retention.is_zero() {
         return None;
     }
 
     let until = format!("{:.0}", ctx.now.checked_add(retention).unwrap_or(Timestamp::MAX));
-    let message = format!("Keeping the data until {until}; delete this volume to purge it");
+    let message = format!("Keeping the data until {until}; `knarr volumes purge` erases it");
     tree["metadata"]["annotations"][KEPT_SINCE] = ctx.now.to_string().into();
     tree["metadata"]["annotations"][KEPT_UNTIL] = until.into();
 
-    let write = Write::put_exact(VOLUMES, volume, "", tree);
-    Some(Plan::none().then_reported(write, event(volume, EventKind::Normal, "VolumeKept", message)))
+    let kept = event(volume, EventKind::Normal, "VolumeKept", message);
+    Some(Plan::none().then_reported(write(tree), kept))
 }
 
 /// Purges a kept volume when its time is over.
 pub(super) fn expire(volume: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let now = ctx.now;
     let mut tree = volume.tree();
+    let update = |tree| Write::put_exact(resource_of(&tree), volume, "", tree);
     let Some(until) = annotated_time(&tree, KEPT_UNTIL) else {
         let message = format!("The volume does not expire: {KEPT_UNTIL} is not an RFC 3339 time");
         return Plan::none().with_event(event(
@@ -133,7 +150,7 @@ pub(super) fn expire(volume: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let limit = ctx.config.kept_volume_retention.and_then(|age| after_release(&tree, age));
     if let Some(limit) = limit.filter(|limit| *limit < until) {
         tree["metadata"]["annotations"][KEPT_UNTIL] = format!("{limit:.0}").into();
-        return Plan::writes([Write::put_exact(VOLUMES, volume, "", tree)].into());
+        return Plan::writes([update(tree)].into());
     }
 
     if now < until {
@@ -143,7 +160,7 @@ pub(super) fn expire(volume: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     // The state may come from an old backup, and the volume may have been in use since.
     if until < ctx.since && annotation(volume, RENEWED) != annotation(volume, KEPT_SINCE) {
         tree["metadata"]["annotations"][RENEWED] = now.to_string().into();
-        if let Some(plan) = keep(volume, tree, ctx) {
+        if let Some(plan) = keep(volume, tree, update, ctx) {
             return plan;
         }
     }
@@ -152,14 +169,17 @@ pub(super) fn expire(volume: &CachedObject, ctx: &Ctx<'_>) -> Plan {
 
 /// Fails if the volume has been handed back or restored since it was cached.
 fn purge(volume: &CachedObject) -> Write {
-    Write::delete(VOLUMES, volume).if_unchanged(volume)
+    Write::delete(resource_of(&volume.tree()), volume).if_unchanged(volume)
 }
 
 /// Purges the kept volumes whose space a node needs, and updates its list.
 pub(super) fn reconcile_node(cache: &InformerCache, node: &CachedObject, now: Timestamp) -> Plan {
+    if !record::are_known(cache) {
+        return Plan::cache_is_stale();
+    }
+
     let host = hostname(node);
-    let volumes = cache.by_index(VOLUMES, &BY_KEEPING_HOST, host);
-    let mut volumes: Vec<_> = volumes.map(|volume| (volume, volume.tree())).collect();
+    let mut volumes: Vec<_> = kept_on(cache, host).map(|volume| (volume, volume.tree())).collect();
     volumes.sort_by_cached_key(|(_, tree)| annotated_time(tree, KEPT_SINCE));
     volumes.truncate(MAX_LISTED);
 
@@ -215,5 +235,7 @@ fn has_disk_pressure(node: &Value) -> bool {
 }
 
 fn event(volume: &CachedObject, kind: EventKind, reason: &'static str, message: String) -> Event {
-    Event::about(volume, "v1", "PersistentVolume", kind, reason, message)
+    let tree = volume.tree();
+    let object = api::Object(&tree);
+    Event::about(volume, object.api_version(), object.kind(), kind, reason, message)
 }

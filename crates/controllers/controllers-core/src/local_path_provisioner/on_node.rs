@@ -1,5 +1,6 @@
-//! Volumes that their node creates before the PersistentVolume exists: clones, and those with a
-//! `nodePath`. A claim is therefore never bound to a partial copy or to a missing disk.
+//! Volumes that their node creates before the PersistentVolume exists: clones, restored snapshots,
+//! and those with a `nodePath`. A claim is therefore never bound to a partial copy or to a missing
+//! disk.
 //!
 //! Meanwhile the claim has a finalizer, so that its deletion leaves nothing on the node.
 
@@ -11,17 +12,20 @@ use core::time::Duration;
 use knarr_api_core::ObjectKey;
 use knarr_json_core::json;
 use knarr_pod_api_core::local_volumes::{
-    CREATE_PATH, CloneSource, CreateVolume, Creation, is_node_path,
+    CREATE_PATH, CloneSource, CreateVolume, Creation, TORN, is_directory_of,
 };
-use knarr_pod_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
-use knarr_reconcile_core::{Ask, CachedObject, Ctx, EventKind, InformerCache, Plan, Write};
+use knarr_pod_api_core::storage::{
+    PersistentVolume, PersistentVolumeClaim, SELECTED_NODE, StorageClass,
+};
+use knarr_reconcile_core::{Ask, CachedObject, Ctx, Event, EventKind, InformerCache, Plan, Write};
 use knarr_views_core as api;
 
 use super::{
-    CLAIMS, NODES, UNUSED, VOLUMES, annotation, event, failure, host_of, hostname, is_ours,
-    removal, reschedule,
+    CLAIMS, NODES, PROVISIONER, STORAGE_CLASSES, UNUSED, VOLUMES, annotation, event, failure,
+    host_of, hostname, is_ours, removal, reschedule,
 };
 use crate::csi::{with_finalizer, without_finalizer};
+use crate::local_snapshots::snapshot_source;
 
 /// A claim's finalizer while its node may hold a directory without a PersistentVolume.
 pub(super) const PROVISIONING: &str = "local-path.knarr.io/provisioning";
@@ -68,13 +72,38 @@ pub(super) fn clone_source(
     Ok(Some(CloneSource { name: volume.key.name.clone(), is_unused }))
 }
 
-/// The volume's path once the node has created it, or the next step towards that.
+/// Selects the node of the snapshot that a claim restores, or waits for that snapshot. `None` if
+/// neither is needed. The scheduler does not know where snapshots are.
+pub(super) fn follow_snapshot(cache: &InformerCache, cached_claim: &CachedObject) -> Option<Plan> {
+    let claim = cached_claim.facts::<PersistentVolumeClaim>();
+    claim.snapshot_source.as_ref()?;
+    let class = cache.get(STORAGE_CLASSES, &ObjectKey::new("", claim.class.as_deref()?))?;
+    let is_local = &*class.facts::<StorageClass>().provisioner == PROVISIONER;
+    if !is_local || !claim.volume.is_empty() || claim.is_deleting {
+        return None;
+    }
+
+    let handle = match snapshot_source(cache, cached_claim) {
+        Ok(handle) => handle?,
+        Err(why) => return Some(failure(cached_claim, &why).back_off(POLL)),
+    };
+    // A claim stays with a node that may hold a part of its volume.
+    if *claim.selected_node == *handle.node || cached_claim.meta.has_finalizer(PROVISIONING) {
+        return None;
+    }
+
+    let mut tree = cached_claim.tree();
+    tree["metadata"]["annotations"][SELECTED_NODE] = handle.node.into();
+    Some(Plan::writes([Write::put_exact(CLAIMS, cached_claim, "", tree)].into()))
+}
+
+/// The volume's path and a warning about it once the node has created it, or else the next step.
 pub(super) fn create(
     claim: &CachedObject,
     node: &str,
     request: &CreateVolume,
     ctx: &Ctx<'_>,
-) -> ControlFlow<Plan, String> {
+) -> ControlFlow<Plan, (String, Option<Event>)> {
     if !claim.meta.has_finalizer(PROVISIONING) {
         let write = Write::put_exact(CLAIMS, claim, "", with_finalizer(claim, PROVISIONING));
         let text = format!("Creating volume {} on node {node}", request.name);
@@ -89,7 +118,7 @@ pub(super) fn create(
     let failed = |why: &str| failure(claim, &format!("node {node:?}: {why}"));
     Break(match knarr_json_core::from_value(answer.clone()) {
         Ok(Creation::Ready(path)) if is_directory_of(&request.name, &path) => {
-            return Continue(path);
+            return Continue((path, answer[TORN].as_str().map(|why| torn_warning(claim, why))));
         }
         Ok(Creation::Ready(_)) => {
             failed("it answered with a path that is not the volume's").back_off(FIRST_COPY_RETRY)
@@ -104,10 +133,12 @@ pub(super) fn create(
     })
 }
 
-/// Whether a path from a node can be a volume's. A node can take another's hostname label, and so
-/// have the path mounted there.
-fn is_directory_of(volume: &str, path: &str) -> bool {
-    path.rsplit_once('/').is_some_and(|(parent, name)| name == volume && is_node_path(parent))
+fn torn_warning(claim: &CachedObject, why: &str) -> Event {
+    let message = format!(
+        "The source was copied file by file while it was in use, so the clone may be torn. Its \
+         snapshot has failed: {why:.1000}"
+    );
+    event(claim, EventKind::Warning, "CloneMayBeTorn", message)
 }
 
 /// Appends the removal of a claim's finalizer to a plan.

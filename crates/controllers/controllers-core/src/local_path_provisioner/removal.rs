@@ -13,7 +13,9 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Value, json};
-use knarr_pod_api_core::kept_volumes::{FINALIZER, is_being_purged, is_kept, unmark};
+use knarr_pod_api_core::kept_volumes::{
+    FINALIZER, RECORDS, is_being_purged, is_kept, resource_of, unmark,
+};
 use knarr_pod_api_core::local_volumes::{DELETING, is_released, parse_names};
 use knarr_pod_api_core::storage::LOCAL_VOLUMES_RELEASED as RELEASED;
 use knarr_reconcile_core::{CachedObject, Ctx, Delta, Index, InformerCache, Key, Plan, Write};
@@ -42,17 +44,14 @@ pub(super) fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key>
         names.map(|name| Key::new(VOLUMES, ObjectKey::new("", name))).collect();
 
     if delta.new.is_none() {
-        let volumes = cache.all(VOLUMES).filter(|volume| is_ours(volume));
+        let volumes = cache.all(VOLUMES).filter(|volume| is_ours(volume)).chain(cache.all(RECORDS));
         keys.extend(volumes.map(|volume| Key::new(VOLUMES, volume.key.clone())));
     }
     keys
 }
 
+/// Reconciles a local PersistentVolume, or a released KeptVolume.
 pub(super) fn reconcile(cache: &InformerCache, volume: &CachedObject, ctx: &Ctx<'_>) -> Plan {
-    if !is_ours(volume) {
-        return Plan::none();
-    }
-
     let mut tree = volume.tree();
     let has_finalizer = volume.meta.has_finalizer(FINALIZER);
     if !is_released(api::PersistentVolume(&tree)) {
@@ -86,11 +85,12 @@ pub(super) fn reconcile(cache: &InformerCache, volume: &CachedObject, ctx: &Ctx<
 
 /// The next step in the removal of a volume's directory, and then of the volume.
 fn remove(cache: &InformerCache, volume: &CachedObject, mut tree: Value) -> Plan {
+    let resource = resource_of(&tree);
     let delete = || {
         let write = match volume.meta.deleting() {
-            true => Write::put_exact(VOLUMES, volume, "", without_finalizer(volume, FINALIZER)),
+            true => Write::put_exact(resource, volume, "", without_finalizer(volume, FINALIZER)),
             // A restore brings a volume back with its UID, so the UID alone is no precondition.
-            false => Write::delete(VOLUMES, volume).if_unchanged(volume),
+            false => Write::delete(resource, volume).if_unchanged(volume),
         };
         Plan::writes([write].into())
     };
@@ -106,7 +106,7 @@ fn remove(cache: &InformerCache, volume: &CachedObject, mut tree: Value) -> Plan
     }
 
     tree["metadata"]["annotations"][DELETING] = "yes".into();
-    request(node, name).then([Write::put_exact(VOLUMES, volume, "", tree)].into())
+    request(node, name).then([Write::put_exact(resource, volume, "", tree)].into())
 }
 
 /// Takes back the requests to remove a volume whose data is wanted.
@@ -115,7 +115,7 @@ fn withdraw(cache: &InformerCache, volume: &CachedObject) -> Plan {
     let mut tree = volume.tree();
     let annotations = tree["metadata"]["annotations"].as_object_mut();
     if annotations.and_then(|annotations| annotations.remove(DELETING)).is_some() {
-        return Plan::writes([Write::put_exact(VOLUMES, volume, "", tree)].into());
+        return Plan::writes([Write::put_exact(resource_of(&tree), volume, "", tree)].into());
     }
 
     let name = &volume.key.name;

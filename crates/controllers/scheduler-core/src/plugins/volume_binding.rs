@@ -40,6 +40,7 @@ pub(super) const PLUGIN: Plugin = Plugin {
 
 const NODE_CONFLICT: &str = "node(s) didn't match PersistentVolume's node affinity";
 const BIND_CONFLICT: &str = "node(s) didn't find available persistent volumes to bind";
+const SNAPSHOT_NOT_READY: &str = "node(s) didn't have a ready snapshot for a claim to restore";
 const SOURCE_CONFLICT: &str = "node(s) didn't have the source volume of a clone";
 const NOT_ENOUGH_SPACE: &str = "node(s) did not have enough free storage";
 const NO_VOLUME: &str = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
@@ -189,6 +190,11 @@ fn objection(listers: &Listers, choices: &[Choice<'_>], node: &Node) -> Option<&
         let Choice { claim, class, .. } = choice;
         if !can_provision(class, node) {
             return Some(BIND_CONFLICT);
+        }
+        // The provisioner selects the snapshot's node, which the Pod's other claims then follow.
+        let is_local = &*class.provisioner == LOCAL_PATH_PROVISIONER;
+        if is_local && claim.snapshot_source.is_some() && claim.selected_node.is_empty() {
+            return Some(SNAPSHOT_NOT_READY);
         }
         if local_source(listers, choice).is_some_and(|source| !reaches(source, node)) {
             return Some(SOURCE_CONFLICT);

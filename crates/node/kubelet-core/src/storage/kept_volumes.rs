@@ -56,6 +56,21 @@ pub fn deficit(
     }
 }
 
+/// The bytes and inodes that a copy must leave free, so that it causes no [`deficit`].
+pub fn reserve(
+    thresholds: &[Threshold],
+    bytes: Observation,
+    inodes: Option<Observation>,
+) -> DiskUse {
+    let full = |seen: Observation| Observation { available: 0, ..seen };
+    let least = deficit(thresholds, full(bytes), inodes.map(full));
+    // Pods keep writing while the copy exists.
+    DiskUse {
+        bytes: least.bytes.saturating_add(bytes.capacity / 100),
+        inodes: least.inodes.saturating_add(inodes.map_or(0, |it| it.capacity / 100)),
+    }
+}
+
 /// Whether a [`deficit`] calls for giving up volumes.
 pub fn is_low(deficit: DiskUse) -> bool {
     deficit.bytes > 0 || deficit.inodes > 0

@@ -1,31 +1,44 @@
 //! Creates, finds and removes the directories of local volumes.
 //!
-//! Each volume has an entry of its name in the node's volume directory: the volume itself, or a
-//! symbolic link to it on another disk. Removal goes by these entries, never by a path from the
-//! API.
+//! Each volume or snapshot has an entry of its name in the node's volume directory: the volume
+//! itself, or a symbolic link to it on another disk. Removal goes by these entries, never by a path
+//! from the API.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
 
 use knarr_kubelet_core::fstab;
-use knarr_mount::{copy_tree, quota, remove_dir_all};
-use knarr_pod_api_core::local_volumes::{CreateVolume, Creation, is_volume_name};
+use knarr_mount::{quota, remove_dir_all};
+use knarr_os::files::{Durability, replace_file};
+use knarr_pod_api_core::local_volumes::{CloneSource, CreateVolume, Creation, is_volume_name};
+use knarr_pod_api_core::volume_snapshots::{SnapshotInfo, is_snapshot_name};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statvfs, statx};
+use serde::{Deserialize, Serialize};
 
 use crate::files::absent;
 
 /// The prefix of a volume's [`VolumeDirs::marker`].
 const INCOMPLETE: &str = ".incomplete-";
+/// The prefix of the file with a copy's [`Origin`].
+const ORIGIN: &str = ".origin-";
+
+/// How a copy was made.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Origin {
+    Snapshot(SnapshotInfo),
+    /// A clone was read while it was written to, for this reason.
+    Torn(String),
+}
 
 /// The node's volume directory.
 #[derive(Clone)]
 pub(super) struct VolumeDirs(pub(super) PathBuf);
 
 impl VolumeDirs {
-    /// The names of the node's volumes.
+    /// The names of the node's volumes and snapshots.
     pub(super) fn names(&self) -> impl Iterator<Item = String> + use<> {
         self.names_after("")
     }
@@ -40,7 +53,7 @@ impl VolumeDirs {
         let names = entries.filter_map(move |entry| {
             Some(entry.file_name().to_str()?.strip_prefix(prefix)?.into())
         });
-        names.filter(|name: &String| is_volume_name(name))
+        names.filter(|name: &String| is_volume_name(name) || is_snapshot_name(name))
     }
 
     /// A volume's directory, which may be missing.
@@ -56,7 +69,7 @@ impl VolumeDirs {
         }
     }
 
-    fn is_complete(&self, name: &str) -> io::Result<bool> {
+    pub(super) fn is_complete(&self, name: &str) -> io::Result<bool> {
         Ok(self.has_entry(name)? && !self.marker(name).try_exists()?)
     }
 
@@ -80,8 +93,30 @@ impl VolumeDirs {
         symlink(path, self.0.join(name))
     }
 
-    /// Creates a volume, unless it is complete already. It is incomplete until [`Self::commit`].
-    pub(super) fn create(&self, request: &CreateVolume, cancel: &AtomicBool) -> Creation {
+    /// Creates an empty, incomplete directory for a volume or a snapshot, and returns its path.
+    pub(super) fn begin(&self, name: &str, parent: &Path) -> io::Result<PathBuf> {
+        let path = parent.join(name);
+        if path.symlink_metadata().is_ok() {
+            return Err(io::Error::other(format!("{path:?} exists already: move it away")));
+        }
+
+        self.mark_incomplete(name)?;
+        // A volume on another disk is found through a link in the volumes directory.
+        if fs::canonicalize(parent)? != fs::canonicalize(&self.0)? {
+            symlink(&path, self.0.join(name))?;
+        }
+        DirBuilder::new().mode(0o700).create(&path)?;
+        [parent, &self.0].into_iter().try_for_each(sync)?;
+        Ok(path)
+    }
+
+    /// Creates a volume, unless it is complete already, and has `fill` write its contents durably.
+    /// It is incomplete until [`Self::commit`].
+    pub(super) fn create(
+        &self,
+        request: &CreateVolume,
+        fill: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> Creation {
         let name = &request.name;
         let ready = || Creation::Ready(self.path(name).display().to_string());
         match self.is_complete(name) {
@@ -98,39 +133,42 @@ impl VolumeDirs {
             return Creation::Unavailable(message);
         }
 
-        let Err(error) = self.fill(parent, request, cancel) else { return ready() };
+        let filled = self.begin(name, parent).and_then(|path| {
+            quota::limit(&path, request.size)?;
+            fill(&path)
+        });
+        let Err(error) = filled else { return ready() };
         // If this fails too, the next attempt or the claim's deletion repeats it.
         self.remove(name).ok();
         Creation::Failed(error.to_string())
     }
 
-    fn fill(&self, parent: &Path, request: &CreateVolume, cancel: &AtomicBool) -> io::Result<()> {
-        let name = &request.name;
-        let path = parent.join(&request.name);
-        if path.symlink_metadata().is_ok() {
-            return Err(io::Error::other(format!("{path:?} exists already: move it away")));
+    /// The directory of a source; `None` if it is unused, and has none yet.
+    pub(super) fn source(&self, source: &CloneSource) -> io::Result<Option<PathBuf>> {
+        if source.is_unused && !self.has_entry(&source.name)? {
+            return Ok(None);
         }
-
-        self.mark_incomplete(name)?;
-        // A volume on another disk is found through a link in the volumes directory.
-        if fs::canonicalize(parent)? != fs::canonicalize(&self.0)? {
-            symlink(&path, self.0.join(name))?;
+        if !self.is_complete(&source.name)? {
+            return Err(io::Error::other(format!("{} is missing on this node", source.name)));
         }
-        DirBuilder::new().mode(0o700).create(&path)?;
-        quota::limit(&path, request.size)?;
+        Ok(Some(self.path(&source.name)))
+    }
 
-        // An unused source may have no directory yet, and then its clone is empty.
-        let source = match &request.source {
-            Some(source) if source.is_unused && !self.has_entry(&source.name)? => None,
-            source => source.as_ref(),
-        };
-        match source.map(|source| self.path(&source.name)) {
-            Some(source) => copy_tree(&source, &path, request.size, cancel)
-                .map_err(|error| io::Error::other(format!("failed to copy {source:?}: {error}")))?,
-            None => fs::set_permissions(&path, Permissions::from_mode(0o777))?,
+    fn origin_file(&self, name: &str) -> PathBuf {
+        self.0.join(format!("{ORIGIN}{name}"))
+    }
+
+    /// Records how a copy was made, durably.
+    pub(super) fn write_origin(&self, name: &str, origin: &Origin) -> io::Result<()> {
+        replace_file(&self.origin_file(name), &serde_json::to_vec(origin)?, Durability::Durable)
+    }
+
+    /// How a copy was made; `None` for other volumes.
+    pub(super) fn origin(&self, name: &str) -> io::Result<Option<Origin>> {
+        match fs::read(self.origin_file(name)) {
+            Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+            Err(error) => absent(error).map(|()| None),
         }
-
-        [&*path, parent, &*self.0].into_iter().try_for_each(sync)
     }
 
     /// Marks a created volume as complete.
@@ -169,6 +207,11 @@ impl VolumeDirs {
         Ok(())
     }
 
+    /// Looks at the marker again, because an import may have ended since it was listed.
+    pub(super) fn remove_if_incomplete(&self, name: &str) -> io::Result<()> {
+        if self.marker(name).try_exists()? { self.remove(name) } else { Ok(()) }
+    }
+
     /// Removes a volume. It may be partial or absent.
     pub(super) fn remove(&self, name: &str) -> io::Result<()> {
         let entry = self.0.join(name);
@@ -186,6 +229,8 @@ impl VolumeDirs {
             self.mark_incomplete(name)?;
         }
 
+        // A snapshot counts as gone from here on, even if its removal is interrupted.
+        fs::remove_file(self.origin_file(name)).or_else(absent)?;
         quota::lift(&path).or_else(absent)?;
         remove_dir_all(&path)?;
 
@@ -194,6 +239,12 @@ impl VolumeDirs {
         [entry, self.marker(name)].iter().try_for_each(|it| fs::remove_file(it).or_else(absent))?;
         sync(&self.0).or_else(absent)
     }
+}
+
+/// Makes a new directory an empty volume, which any user of a Pod can write to.
+pub(super) fn make_empty_volume(dir: &Path) -> io::Result<()> {
+    fs::set_permissions(dir, Permissions::from_mode(0o777))?;
+    sync(dir)
 }
 
 fn sync(dir: &Path) -> io::Result<()> {
@@ -214,10 +265,10 @@ fn unmounted_above(path: &Path, table: &str) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use knarr_pod_api_core::local_volumes::CloneSource;
     use knarr_test_runner::disk::FaultyDisk;
 
     use super::*;
+    use crate::local_volumes::copies::Copier;
 
     struct Fixture {
         root: tempfile::TempDir,
@@ -238,7 +289,8 @@ mod tests {
             let source = source.map(|name| CloneSource { name: name.into(), is_unused: false });
             let node_path = Some(self.disk.display().to_string());
             let request = CreateVolume { name: name.into(), size: 1 << 16, node_path, source };
-            let creation = self.dirs.create(&request, &AtomicBool::new(false));
+            let creation =
+                Copier::without_pods(self.dirs.clone()).create(&request, Default::default());
             if matches!(creation, Creation::Ready(_)) {
                 self.dirs.commit(name).unwrap();
             }

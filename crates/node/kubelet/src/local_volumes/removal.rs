@@ -1,14 +1,16 @@
 //! Removes the directories of the volumes that the Node's annotation lists.
 //!
 //! A request can be older than the state that it rests on: the node was down, and a restore has
-//! bound the volume again. So the PersistentVolume is read from the API server first.
+//! bound the volume again. So its PersistentVolume and its KeptVolume are read from the API server
+//! first.
 
 use std::time::Duration;
 
 use knarr_api_core::{ObjectKey, Reason};
-use knarr_client::PatchType;
+use knarr_client::{ClientError, PatchType, discovery};
 use knarr_informer::Scope;
 use knarr_json_core::{Value, json};
+use knarr_pod_api_core::kept_volumes::RECORDS;
 use knarr_pod_api_core::local_volumes::{is_reclaimable, is_volume_name, released_volumes};
 use knarr_pod_api_core::storage::LOCAL_VOLUMES_RELEASED;
 use knarr_reconcile_core::Change;
@@ -79,19 +81,30 @@ async fn remove_released(node: &Node, node_object: &Value) {
 
 /// Whether the API server's current state allows the removal of a volume's directory.
 async fn may_remove(node: &Node, name: &str) -> bool {
-    match node.client.get(VOLUMES, &ObjectKey::new("", name)).await {
-        Ok(volume) if is_reclaimable(api::PersistentVolume(&volume)) => true,
-        Ok(_) => {
-            warn!(name, "keeping a volume despite a request to remove it: its data is wanted");
-            false
-        }
-        // A claim that is deleted during a copy leaves a directory without a PersistentVolume.
-        Err(error) if error.is(Reason::NotFound) => true,
-        Err(error) => {
-            warn!(name, %error, "failed to check a volume before its removal; will retry");
-            false
+    // Either object can replace the other between two reads, so the first is read again.
+    for resource in [VOLUMES, RECORDS, VOLUMES] {
+        match node.client.get(resource, &ObjectKey::new("", name)).await {
+            Ok(volume) if is_reclaimable(api::PersistentVolume(&volume)) => {}
+            Ok(_) => {
+                warn!(name, "keeping a volume despite a request to remove it: its data is wanted");
+                return false;
+            }
+            // A claim that is deleted during a copy leaves a directory without either.
+            Err(error) if error.is(Reason::NotFound) => {}
+            Err(error) if resource == RECORDS && lacks_records(node, &error).await => {}
+            Err(error) => {
+                warn!(name, %error, "failed to check a volume before its removal; will retry");
+                return false;
+            }
         }
     }
+    true
+}
+
+/// Whether the read of a KeptVolume has failed because the API server has no such kind.
+async fn lacks_records(node: &Node, error: &ClientError) -> bool {
+    let served = || discovery::resources(&node.client, RECORDS.api_version);
+    matches!(error, ClientError::Refused(_)) && served().await.is_ok_and(|it| it.is_empty())
 }
 
 /// Returns whether the directory is gone.

@@ -1,7 +1,7 @@
 //! The summary of changes that the server returns to `knarr restore --in-place`. The client may be
 //! of another release, so fields are only added, and each has a default.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use knarr_json_core::Value;
@@ -10,7 +10,7 @@ use knarr_store::mvcc::{Keyspace, Op, Revert, Revision};
 use knarr_views_core::{PersistentVolume, PersistentVolumePhase};
 use serde::{Deserialize, Serialize};
 
-use super::kept_volumes::VOLUMES;
+use super::kept_volumes::{RECORDS, VOLUMES};
 use crate::format::Volume;
 
 /// The outcome of a restore or of its preview.
@@ -47,6 +47,7 @@ impl Effect {
         let mut effect = Self { created, changed, deleted, ..Self::default() };
         let get = |state: &Keyspace, key: &[u8]| state.get(key, Revision(0)).ok().flatten();
 
+        let mut volumes = BTreeSet::new();
         for op in revert.txns.iter().flat_map(|txn| &txn.success) {
             // The columns count created, changed and deleted objects.
             let (key, column) = match op {
@@ -59,11 +60,16 @@ impl Effect {
             };
 
             effect.resources.entry(resource(key)).or_default()[column] += 1;
-            if key.starts_with(VOLUMES) {
-                let current = get(now, key).map(|kv| kv.value);
-                let restored = get(then, key).map(|kv| kv.value);
-                effect.add_volume(current.as_deref(), restored.as_deref());
-            }
+            volumes.extend(key.strip_prefix(VOLUMES).or_else(|| key.strip_prefix(RECORDS)));
+        }
+
+        for name in volumes {
+            let [current, restored] = [now, then].map(|state| {
+                // A KeptVolume outlasts the deletion of its PersistentVolume.
+                let mut stored = [RECORDS, VOLUMES].into_iter();
+                stored.find_map(|prefix| Some(get(state, &[prefix, name].concat())?.value))
+            });
+            effect.add_volume(current.as_deref(), restored.as_deref());
         }
         effect
     }
@@ -218,11 +224,13 @@ mod tests {
         let then = state(&[
             ("persistentvolumes/deleted", volume("deleted", "Delete", "Bound")),
             ("persistentvolumes/kept", volume("kept", "Delete", "Bound")),
+            ("persistentvolumes/recorded", volume("recorded", "Delete", "Bound")),
             ("persistentvolumes/released", volume("released", "Delete", "Bound")),
             ("persistentvolumes/retained", volume("retained", "Delete", "Bound")),
             ("persistentvolumes/static", volume("static", "Retain", "Bound")),
         ]);
         let now = state(&[
+            ("storage.knarr.io/keptvolumes/recorded", kept.clone()),
             ("persistentvolumes/kept", kept),
             ("persistentvolumes/released", volume("released", "Delete", "Released")),
             ("persistentvolumes/retained", volume("retained", "Retain", "Released")),
@@ -231,7 +239,13 @@ mod tests {
         let effect = Effect::of(&now.revert(&then, &Objects, 1 << 20), &now, &then);
         assert!(effect.table().ends_with("may be deleted:\n  deleted\n  released"), "{effect:?}");
 
-        let restored = Volume { name: "deleted".into(), further_node: None, path: "/v".into() };
+        let restored = Volume {
+            name: "deleted".into(),
+            further_node: None,
+            other_node: None,
+            max_bytes: None,
+            path: "/v".into(),
+        };
         assert!(effect.with_restored(&[restored]).table().ends_with("may be deleted:\n  released"));
     }
 }

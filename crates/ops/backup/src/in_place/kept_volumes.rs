@@ -7,14 +7,16 @@ use jiff::Timestamp;
 use knarr_json_core::Value;
 use knarr_pod_api_core::kept_volumes::{KEPT_SINCE, KEPT_UNTIL, annotated_time, is_kept};
 use knarr_store::mvcc::{Op, Txn};
+use knarr_views_core::Object;
 
 pub(super) const VOLUMES: &[u8] = b"/registry/persistentvolumes/";
+pub(super) const RECORDS: &[u8] = b"/registry/storage.knarr.io/keptvolumes/";
 
 /// Edits the kept volumes that `plan` writes, as if they were released at `now`.
 pub(super) fn renew(plan: &mut [Txn], now: Timestamp) {
     for op in plan.iter_mut().flat_map(|txn| &mut txn.success) {
         if let Op::Put { key, value, .. } = op
-            && key.starts_with(VOLUMES)
+            && (key.starts_with(VOLUMES) || key.starts_with(RECORDS))
             && let Some(renewed) = renewed(value, now)
         {
             *value = renewed.into();
@@ -31,7 +33,7 @@ fn renewed(stored: &[u8], now: Timestamp) -> Option<Vec<u8>> {
 
     volume["metadata"]["annotations"][KEPT_SINCE] = format!("{now:.0}").into();
     volume["metadata"]["annotations"][KEPT_UNTIL] = format!("{until:.0}").into();
-    Some(knarr_schema_core::encode("PersistentVolume", "v1", &volume))
+    Some(knarr_schema_core::encode(Object(&volume).kind(), Object(&volume).api_version(), &volume))
 }
 
 #[cfg(test)]
@@ -46,6 +48,7 @@ mod tests {
     #[test]
     fn restored_kept_volume_gets_its_whole_retention_again() {
         let volume = json!({
+            "apiVersion": "storage.knarr.io/v1", "kind": "KeptVolume",
             "metadata": {"finalizers": [FINALIZER], "annotations": {
                 PROVISIONED_BY: LOCAL_PATH_PROVISIONER,
                 KEPT_SINCE: "2026-01-01T00:00:00Z",
@@ -54,7 +57,7 @@ mod tests {
             "status": {"phase": "Released"},
         });
         let put = Op::Put {
-            key: "/registry/persistentvolumes/a".to_owned().into(),
+            key: "/registry/storage.knarr.io/keptvolumes/a".to_owned().into(),
             value: volume.to_string().into(),
             lease: LeaseId(0),
         };

@@ -307,7 +307,8 @@ fn volume_that_was_deleted_before_its_claim_comes_back() {
 #[test]
 fn volume_that_was_erased_is_lost_and_nothing_starts_without_it() {
     let (mut world, before) = with(one_database());
-    world.remove(&[DB, CLAIM, &volume_path(&before)]);
+    let record = format!("/apis/storage.knarr.io/v1/keptvolumes/{}", before.volumes["data-db-0"]);
+    world.remove(&[DB, CLAIM, &record]);
 
     let began = world.revision();
     assert_has(problems(&world.undo(SET, &Point::LastEdit)), "its data is lost");

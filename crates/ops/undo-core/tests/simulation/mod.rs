@@ -112,6 +112,7 @@ impl World {
             root_ca: "CA".to_owned(),
             cluster_cidrs: vec!["10.244.0.0/16".to_owned()],
             kinds: KINDS.iter().map(kind).collect(),
+            predefined_kinds: knarr_controllers_core::local_storage_kinds(),
             keep_deleted_volumes: Some(keeps_volumes),
             ..Config::default()
         };

@@ -26,6 +26,7 @@ impl Runtime {
             return Err(Error::Invalid(format!("container {id} was already started")));
         }
 
+        self.inner.wait_for_volumes(id);
         let request = Request::Start { id: id.to_string() };
         let reply =
             self.inner.bound_memory(&sandbox).and_then(|()| self.inner.ask(&sandbox, &request));

@@ -81,6 +81,11 @@ impl Container {
         })
     }
 
+    /// The path of its cgroup.
+    pub(super) fn cgroup(&self) -> &str {
+        &self.spec.cgroup
+    }
+
     /// The master of its terminal, if it has one.
     pub(super) fn terminal(&self) -> Option<&OwnedFd> {
         let has_one = self.spec.process.stdio == Stdio::Terminal;
@@ -560,6 +565,13 @@ impl Shim {
         let execs = self.execs.values().filter_map(|exec| exec.kill_at);
         let next = containers.chain(execs).chain(self.exits.retry_at()).min()?;
         Some(next.saturating_duration_since(Instant::now()))
+    }
+
+    /// Gives the processes that are to be killed the time that a pause has taken from them.
+    pub(super) fn postpone_kills(&mut self, by: Duration) {
+        let containers = self.containers.values_mut().map(|container| &mut container.kill_at);
+        let execs = self.execs.values_mut().map(|exec| &mut exec.kill_at);
+        containers.chain(execs).flatten().for_each(|at| *at += by);
     }
 
     pub(super) fn kill_overdue(&mut self) {

@@ -11,6 +11,7 @@ mod exits;
 mod hooks;
 mod logs;
 mod namespaces;
+mod pause;
 mod rootfs;
 mod single_user;
 
@@ -84,6 +85,7 @@ struct Shim {
     users: Option<OwnedFd>,
     listener: OwnedFd,
     signals: OwnedFd,
+    pause: Option<pause::Pause>,
     /// Set by `Shutdown`.
     ending: bool,
 }
@@ -176,6 +178,7 @@ impl Shim {
             containers: BTreeMap::new(),
             execs: BTreeMap::new(),
             next_exec: 0,
+            pause: None,
             ending: false,
         };
 
@@ -197,7 +200,8 @@ impl Shim {
     fn run(mut self) -> io::Result<()> {
         let mut space = [const { std::mem::MaybeUninit::uninit() }; 32];
         while !self.ending {
-            let timeout = self.time_to_next_deadline();
+            let pause = self.pause.as_ref().map(pause::Pause::time_left);
+            let timeout = pause.or_else(|| self.time_to_next_deadline());
             let timeout = timeout.map(|left| rustix::event::Timespec {
                 tv_sec: i64::try_from(left.as_secs()).unwrap_or(i64::MAX),
                 tv_nsec: left.subsec_nanos().into(),
@@ -211,7 +215,10 @@ impl Shim {
             for id in ready {
                 self.handle(id);
             }
-            self.kill_overdue();
+            self.end_overdue_pause();
+            if self.pause.is_none() {
+                self.kill_overdue();
+            }
             self.exits.retry();
         }
         Ok(())
@@ -257,10 +264,18 @@ impl Shim {
     }
 
     fn handle_request(&mut self, client: ClientId, request: Request, fds: Vec<OwnedFd>) {
+        if let Some(pause) = &mut self.pause
+            && matches!(request, Request::Start { .. } | Request::Exec { .. })
+        {
+            return pause.defer(client, request, fds);
+        }
+
         match request {
             Request::Subscribe => self.subscribe(client),
             Request::Start { id } => self.start_container(client, &id),
             Request::Stop { id, signal, timeout_ms } => {
+                // The pause would use up the container's grace period.
+                self.abort_pause("one of its containers is being stopped");
                 self.stop_container(client, &id, signal, Duration::from_millis(timeout_ms));
             }
             Request::ReopenLog { id } => self.reopen_log(client, &id),
@@ -270,6 +285,8 @@ impl Shim {
             }
             Request::AttachOutput { id } => self.attach_output(client, &id, fds),
             Request::AttachInput { id, at_end } => self.attach_input(client, &id, at_end),
+            Request::Pause { timeout_ms } => self.pause(client, Duration::from_millis(timeout_ms)),
+            Request::Resume => self.resume(client),
             Request::Shutdown => self.shut_down(client),
         }
     }
@@ -311,11 +328,12 @@ impl Shim {
         }
     }
 
-    /// Closing a connection kills the exec that it waits for, and ends its attachment.
+    /// Closing a connection kills the exec that it waits for, and ends its attachment or pause.
     fn forget_client(&mut self, client: ClientId) {
         self.sources.remove(&client);
         self.clients.remove(&client);
         self.detach(client);
+        self.end_pause_of(client);
         self.subscribers.retain(|id| *id != client);
         let of_client = self.execs.values().filter(|exec| exec.client == client);
         of_client.for_each(|exec| containers::hang_up(&self.hierarchies, exec));
