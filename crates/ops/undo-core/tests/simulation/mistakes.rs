@@ -154,6 +154,8 @@ fn run(seed: u64) -> Option<bool> {
     if let (Mistake::BadDatabaseImage, Ok(outcome)) = (mistake, &mut outcome) {
         finish(outcome.restart(&mut world, "2026-01-01T01:00:00Z"));
     }
+    // If a round's only write has met a conflict, its retry comes in the next.
+    world.settle();
     world.settle();
 
     let context = format!("{app:?} {mistake:?} {target:?}: {outcome:?}");
