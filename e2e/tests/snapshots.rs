@@ -286,3 +286,18 @@ fn full_disk_refuses_a_snapshot_and_keeps_the_older_one() {
         assert!(backup.success().contains("local volumes: 1"));
     });
 }
+
+#[test]
+fn clone_of_one_of_a_pods_volumes_gets_a_warning() {
+    alone(|machine| {
+        let _up = start(machine, "");
+        machine.apply(&(claim("data", None) + &claim("wal", None)));
+        run(machine, &pod("db", &["data", "wal"]));
+
+        let events = machine.follow("events --watch");
+        let source = r#"{"kind": "PersistentVolumeClaim", "name": "data"}"#;
+        machine.apply(&claim("copy", None).replace("null", source));
+        run(machine, &pod("reader", &["copy"]));
+        events.line("the warning", |line| line.contains("also use other local volumes"));
+    });
+}

@@ -30,6 +30,8 @@ def uncovered_subresources(client: Client) -> set[str]:
     groups = client.request("GET", "/apis")["groups"]
     # knarr installs some CRDs by itself.
     installed = {crd["spec"]["group"] for crd in client.request("GET", DEFINITIONS)["items"]}
+    # These custom kinds need no CRD.
+    installed.add("snapshot.storage.k8s.io")
     groups = [group for group in groups if group["name"] not in installed]
     versions = [f"/apis/{it['groupVersion']}" for group in groups for it in group["versions"]]
     served = {

@@ -6,7 +6,9 @@ use knarr_e2e::{Machine, PATIENCE, alone, eventually};
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::{THRESHOLD, VOLUMES, claim, directory, pod, run, snapshot_entries};
+use super::{
+    THRESHOLD, VOLUMES, claim, directory, pod, run, snapshot, snapshot_entries, wait_until_ready,
+};
 use crate::backups::ENCRYPTION;
 use crate::disks::start_agent;
 
@@ -62,7 +64,10 @@ fn deleted_namespace_is_restored_with_the_data_of_another_node() {
             !machine.kubectl("get pv -o yaml").contains("/unused:")
         });
 
+        machine.kubectl_with("create -n shop -f -", &snapshot("manual", "data-db-0"));
+        wait_until_ready(machine, "manual -n shop");
         assert!(!back_up(machine, "all.knarr").contains("WARNING"));
+        machine.kubectl("delete volumesnapshot manual -n shop");
         eventually(PATIENCE, "its snapshot is removed", || {
             snapshot_entries(machine.path(VOLUMES)) == 0
         });

@@ -76,7 +76,7 @@ pub(super) fn run(mut backup: Backup<'_>, namespace: &str) -> Result<(), Fatal> 
     if plan.is_empty() {
         print_line(format_args!("{plan}\nThere is nothing to change."));
     } else if confirm_plan(flags.confirm, &plan)? {
-        print_line("To resume if interrupted: this command");
+        print_line("If it is interrupted, run this command again.");
     }
     if flags.confirm.dry_run {
         return check(&plan.problems);

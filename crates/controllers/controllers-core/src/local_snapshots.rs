@@ -210,6 +210,9 @@ pub(crate) fn snapshot_source(
     }
 
     let content = Snapshot::of(snapshot).content(cache).map(|content| content.fields);
+    if let Some(error) = content.as_ref().and_then(|it| it.status.error.as_ref()) {
+        return Err(format!("the snapshot {name:?} is not ready: {}", error.message));
+    }
     let content = content.filter(|content| content.status.ready_to_use);
     let Some((data, status)) = content.and_then(|it| Some((it.data()?, it.status))) else {
         return Err(format!("the snapshot {name:?} is not ready, or is not of a local volume"));

@@ -20,7 +20,7 @@ use knarr_pod_api_core::storage::{LOCAL_VOLUME_UNUSED, PROVISIONED_BY};
 use knarr_views_core::{Object, PersistentVolume, PersistentVolumeClaim};
 
 use crate::api::{Api, get, list};
-use crate::kinds::{CLAIMS, VOLUMES};
+use crate::kinds::{CLAIMS, SNAPSHOTS, VOLUMES};
 use crate::marker::Marker;
 use crate::merge::unset;
 use crate::plan::{Action, Options, Origin, Plan, about};
@@ -35,6 +35,7 @@ const EXISTS: &str = "it exists, and keeps its present data; delete it first, or
     --claim and --to-claim under another name";
 const RESTORED_EARLIER: &str = "it was restored from this backup earlier, and keeps its present \
     data; delete it to restore it again";
+const NO_SNAPSHOT_DATA: &str = "not restored: a backup does not hold the data of snapshots";
 const ONLY_KEPT: &str = "the backup does not hold its data, but that is still kept; run `knarr \
     undo` on the deletion first";
 
@@ -180,12 +181,18 @@ impl<A: Api> FromBackup<A> {
         options: Options,
         mut new_name: impl FnMut() -> String,
     ) -> Result<Restore, UndoError> {
-        let (target, contents) = self.select(wanted)?;
+        let (target, mut contents) = self.select(wanted)?;
         if matches!(wanted, BackupTarget::Claim { .. }) {
             self.check_namespace(options).await?;
         }
 
         let mut data = Data::default();
+        let snapshots = contents.extract_if(.., |object| {
+            let source = &self.backup.objects[object]["spec"]["source"];
+            object.resource() == SNAPSHOTS && source["persistentVolumeClaimName"].is_string()
+        });
+        data.notes.extend(snapshots.map(|object| about(&object, NO_SNAPSHOT_DATA)));
+
         let live_volumes = list(&mut self.api, VOLUMES_PATH.into()).await?;
         for claim in contents.iter().chain([&target]).filter(|object| object.resource() == CLAIMS) {
             self.plan_data(claim, wanted, (&live_volumes, &mut new_name), &mut data).await?;
@@ -292,7 +299,7 @@ impl<A: Api> FromBackup<A> {
             let name = String::from(Object(&volume).metadata().name());
             let mut note = String::from("its data comes from the backup, in a new volume");
             if self.is_kept(saved_name).await? {
-                note += "; later data is still kept, and `knarr undo` of the deletion has that";
+                note += "; its former volume is still kept, and `knarr undo` can restore that";
             }
             data.notes.insert(about(object, &note));
             data.new_volumes

@@ -134,10 +134,7 @@ pub(super) fn create(
 }
 
 fn torn_warning(claim: &CachedObject, why: &str) -> Event {
-    let message = format!(
-        "The source was copied file by file while it was in use, so the clone may be torn. Its \
-         snapshot has failed: {why:.1000}"
-    );
+    let message = format!("The clone may be inconsistent. Its source was in use, and {why:.1000}");
     event(claim, EventKind::Warning, "CloneMayBeTorn", message)
 }
 

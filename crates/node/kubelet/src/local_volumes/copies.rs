@@ -108,13 +108,20 @@ impl Copier {
 
         let tree = Tree { volume: &source.name, source: dir, target: target.to_owned(), limits };
         let Err(error) = self.copy_at_once(std::slice::from_ref(&tree), DEFAULT_MAX_PAUSE) else {
-            return Ok(());
+            let is_one_of_several =
+                |it: &BTreeSet<String>| it.len() > 1 && it.contains(&source.name);
+            if !self.mounts()?.iter().any(is_one_of_several) {
+                return Ok(());
+            }
+            let why = "its Pods also use other local volumes, whose clones get other instants; \
+                restore VolumeSnapshots that were created together instead";
+            return self.dirs.write_origin(name, &Origin::Torn(why.into()));
         };
 
         empty(target)?;
         copy_tree(&tree.source, target, &tree.limits)?;
         warn!(name, %error, "failed to take a snapshot for a clone, which may be torn");
-        self.dirs.write_origin(name, &Origin::Torn(error.to_string()))
+        self.dirs.write_origin(name, &Origin::Torn(format!("it was copied file by file: {error}")))
     }
 
     /// Takes snapshots of one instant. Each is incomplete until [`VolumeDirs::commit`].

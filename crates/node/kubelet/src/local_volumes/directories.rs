@@ -29,7 +29,7 @@ const ORIGIN: &str = ".origin-";
 #[serde(rename_all = "camelCase")]
 pub(super) enum Origin {
     Snapshot(SnapshotInfo),
-    /// A clone was read while it was written to, for this reason.
+    /// A clone may be inconsistent, for this reason.
     Torn(String),
 }
 
