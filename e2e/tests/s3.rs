@@ -1,6 +1,6 @@
 //! Backups in an S3 server that enforces AWS's rules. The backup crate's tests have more faults.
 
-use std::fs::{self, File};
+use std::fs;
 use std::process::Command;
 
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
@@ -76,8 +76,13 @@ fn part_size_fits_large_volumes() {
         const SIZE: u64 = 160 << 30;
         let storage = Storage::start(machine, &["stall-part"]);
         fs::write(volume(machine, "pvc-a").join("rows"), noise(30 << 20)).unwrap();
-        // A hole counts as a 64th of its size.
-        File::create(volume(machine, "pvc-b").join("sparse")).unwrap().set_len(64 * SIZE).unwrap();
+        // Blocks that are allocated in a sparse image take no space on the host.
+        let script = format!(
+            "truncate -s 200G \"$0\"; mkfs.xfs -q -l size=64m \"$0\"; mount -o loop \"$0\" \"$1\"
+             fallocate -l {SIZE} \"$1/large\""
+        );
+        let paths = [machine.path("xfs"), volume(machine, "pvc-b")];
+        Outcome::of(Command::new("sh").args(["-ec", &script]).args(paths)).success();
 
         let mut command = storage.command("backup --volumes-only s3://bucket/a @root");
         let _backup = Running::start("backup", &mut command);
