@@ -194,7 +194,7 @@ pub(crate) enum Command {
     ///
     /// Fails if a file could not be applied.
     Manifests(ManifestsFlags),
-    /// List or purge the kept local volumes of deleted claims.
+    /// Move local volumes, promote their standby copies, or list and purge kept ones.
     Volumes(VolumesFlags),
     /// Take over a cluster of another distribution.
     Import(ImportFlags),
@@ -456,9 +456,9 @@ fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
         Command::Status(flags) => status::run(&flags),
         Command::Kubeconfig(flags) => kubeconfig::run(&flags),
         Command::Sites(flags) => process::run(|_| sites::run(flags)),
-        Command::Why(flags) => process::run(|_| why::run(flags)),
+        Command::Why(flags) => process::run_interruptible(why::run(flags)),
         Command::Trace(flags) => process::run(|_| trace::run(flags)),
-        Command::History(flags) => process::run(|_| history::run(flags)),
+        Command::History(flags) => process::run_interruptible(history::run(flags)),
         Command::Undo(flags) => undo::run(&flags),
         Command::Dashboard(flags) => process::run(|shutdown| dashboard::run(flags, shutdown)),
         Command::Down(flags) => process::run(|_| down::run(flags)),
@@ -467,9 +467,9 @@ fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
         Command::Certificate(flags) => certificate::run(&flags),
         Command::Encryption(flags) => process::run(|_| encryption::run(flags)),
         Command::Manifests(flags) => process::run(|_| manifests::run(flags)),
-        Command::Volumes(flags) => process::run(|_| volumes::run(flags)),
+        Command::Volumes(flags) => process::run_interruptible(volumes::run(flags)),
         Command::Import(flags) => knarr_import::run(flags, Cli::command()),
-        Command::Token(flags) => process::run(|_| token::run(flags)),
+        Command::Token(flags) => process::run_interruptible(token::run(flags)),
         Command::Images(flags) => {
             // `docker save` would not work in the user namespace.
             let sources = images::open_sources(&flags)?;

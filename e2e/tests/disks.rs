@@ -24,13 +24,13 @@ pub fn mount_disk(machine: &Machine, dir: &str) {
 }
 
 /// `FS_IOC_SHUTDOWN`: the file system drops unflushed changes, and fails every call with EIO.
-fn shut_down(machine: &Machine, dir: &str) {
+pub fn shut_down(machine: &Machine, dir: &str) {
     let call = format!("fcntl.ioctl(os.open('{dir}', 0), 0x8004587d, struct.pack('I', 2))");
     sh(machine, &format!("python3 -c \"import fcntl, os, struct; {call}\""));
 }
 
 /// Appends to a file until no block of its disk is left.
-fn fill(machine: &Machine, file: &str) {
+pub fn fill(machine: &Machine, file: &str) {
     let script = format!(
         "for size in 1M 4k 4k; do
            dd if=/dev/zero bs=$size >>{file} 2>/dev/null || sync -f {file}

@@ -56,7 +56,7 @@ pub(crate) fn blocks(page: &str, language: &str) -> Vec<String> {
 }
 
 /// Gives the machine private copies of knarr's default directories.
-fn isolate_default_dirs(machine: &Machine) {
+pub(crate) fn isolate_default_dirs(machine: &Machine) {
     let path = |name: &str| machine.path(name).display().to_string();
     let kubectl = machine.kubectl_command("").get_program().to_owned();
     let script = format!(
@@ -80,7 +80,7 @@ fn isolate_default_dirs(machine: &Machine) {
 }
 
 /// Runs a script in bash, as a reader would.
-fn typed(machine: &Machine, script: &str) -> Outcome {
+pub(crate) fn typed(machine: &Machine, script: &str) -> Outcome {
     let path = format!("{}:{}", machine.path("bin").display(), std::env::var("PATH").unwrap());
     let mut command = Command::new("bash");
     command.args(["-euo", "pipefail", "-xc", script]).env("PATH", path);

@@ -104,6 +104,7 @@ mod stock_host;
 mod storage;
 mod streams;
 mod tokens;
+mod transfers;
 mod two_cities;
 mod umask;
 mod undo;

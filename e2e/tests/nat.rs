@@ -22,7 +22,7 @@ spec:
 ";
 
 /// Makes this machine a router between the servers' link and `home`, with masquerading.
-fn route_with_nat(home: &Neighbour) {
+pub fn route_with_nat(home: &Neighbour) {
     let script = "
         ip address add 10.9.0.254/24 dev lan
         ip link set dev home nomaster

@@ -1,7 +1,7 @@
 //! Snapshots of local volumes, and the backups that are made from them.
 
 mod backups;
-mod databases;
+pub mod databases;
 mod long;
 
 use std::fs;
@@ -30,10 +30,12 @@ fn sh(machine: &Machine, script: &str) {
     Outcome::of(Command::new("sh").args(["-ec", script]).current_dir(machine.path(""))).success();
 }
 
-fn mount_xfs(machine: &Machine, dir: &str) {
+fn mount_large_disk(machine: &Machine, kind: &str, dir: &str) {
     sh(
         machine,
-        &format!("mkdir -p {dir}; truncate -s 4G xfs; mkfs.xfs -q xfs; mount -o loop xfs {dir}"),
+        &format!(
+            "mkdir -p {dir}; truncate -s 4G disk; mkfs.{kind} -q disk; mount -o loop disk {dir}"
+        ),
     );
 }
 
@@ -277,6 +279,13 @@ fn full_disk_refuses_a_snapshot_and_keeps_the_older_one() {
         machine.apply(&snapshot("too-many", "data"));
         wait_for_error(machine, "too-many", "short of space");
         assert_eq!(snapshot_entries(machine.path(VOLUMES)), 2, "one directory with its record");
+
+        // A claim may use more of the disk, but not the part that causes evictions.
+        sh(machine, &format!("fallocate -l 10M {VOLUMES}/filler"));
+        machine.apply(&claim("copy", Some("fits")).replace("100Mi", "26Mi"));
+        eventually(PATIENCE, "the restore is refused", || {
+            machine.kubectl("events --for pvc/copy").contains("short of space")
+        });
 
         let backup = machine.knarr("backup --volumes @full.knarr @data @root");
         assert!(

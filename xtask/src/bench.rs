@@ -28,6 +28,7 @@ mod scheduler;
 mod small_machine;
 mod soak;
 mod upstream;
+mod volumes;
 mod weight;
 mod whole_node;
 
@@ -94,6 +95,7 @@ const LONG: &[Long] = &[
     ("idle-writes", "disk writes of an idle cluster, over seconds", 600, idle_writes::idle_writes),
     ("ingress", "requests through an Ingress during rollouts", 100_000_000, ingress::ingress),
     ("soak", "memory while namespaces are created, used and deleted", 1_200, soak::soak),
+    ("volumes", "snapshots and moves of a large file and small ones", 100_000, volumes::volumes),
 ];
 
 /// Cargo examples that benchmarks run.

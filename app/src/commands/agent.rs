@@ -15,6 +15,7 @@ use knarr_components::node_shutdown::{self, StopPods};
 use knarr_components::{preflight, server_version};
 use knarr_config::kubelet::NodeFlags;
 use knarr_config::monitoring::MonitoringFlags;
+use knarr_config::registration::Label;
 use knarr_informer::KnownServers;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::token::{JoinToken, TokenSource};
@@ -50,6 +51,11 @@ pub(crate) struct AgentFlags {
     /// for the first start, and after the node's certificate has expired.
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub(crate) token_file: Option<PathBuf>,
+    /// Failure domain of this node, such as a data center.
+    ///
+    /// It becomes the Node's label knarr.io/site, by which standby copies are placed.
+    #[arg(long, value_name = "NAME", value_parser = Label::site)]
+    pub(crate) site: Option<Label>,
     /// Pod CIDR ranges [default: read from the cluster].
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub(crate) cluster_cidr: Vec<Cidr>,
@@ -66,7 +72,8 @@ pub(crate) struct AgentFlags {
     pub(crate) node: NodeFlags,
 }
 
-pub(crate) async fn run(flags: AgentFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+pub(crate) async fn run(mut flags: AgentFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    flags.node.node_labels.extend(flags.site.take());
     preflight::require_root()?;
     let is_embedded = flags.node.has_embedded_runtime();
     let endpoint = flags.node.container_runtime_endpoint.as_deref();

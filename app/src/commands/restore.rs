@@ -209,13 +209,31 @@ fn own_volumes(flags: &RestoreFlags, manifest: &Manifest) -> Result<Vec<Volume>,
     }
 }
 
+/// The volumes that this machine lacks, except those that it has handed to another node.
+fn missing_volumes(flags: &RestoreFlags, own: &[Volume]) -> Result<Vec<Volume>, Fatal> {
+    let mut missing = Vec::new();
+    for volume in own {
+        let destination = volumes::destination(volume, &flags.root_dir);
+        match knarr_kubelet::volume_successor(&destination)? {
+            None => missing.extend((!destination.exists()).then(|| volume.clone())),
+            Some((node, record)) if flags.namespace.is_none() => eprintln!(
+                "knarr: volume {} is not restored, because it has moved to node {node}. If that \
+                 node's newer data is lost, remove {} and restore with --volumes-only",
+                volume.name,
+                record.display()
+            ),
+            Some(_) => {}
+        }
+    }
+    Ok(missing)
+}
+
 impl<'a> Backup<'a> {
     fn read(flags: &'a RestoreFlags, file: &'a Path) -> Result<Self, Fatal> {
         let keys = flags.decryption.keys()?;
         let content = format::read(open(file, &flags.s3, &keys)?).map_err(|it| failed(file, it))?;
-        let is_missing = |it: &&Volume| !volumes::destination(it, &flags.root_dir).exists();
         let own = own_volumes(flags, &content.manifest)?;
-        let missing = own.iter().filter(is_missing).cloned().collect();
+        let missing = missing_volumes(flags, &own)?;
         Ok(Self { flags, file, keys, content, own, missing })
     }
 

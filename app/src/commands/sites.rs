@@ -6,23 +6,35 @@ mod promote;
 mod remove;
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use knarr_api_core::Resource;
+use knarr_api_core::json::items;
 use knarr_client::{Client, Method};
+use knarr_diagnosis_core::copies;
 use knarr_json_core::Value;
 use knarr_kubeconfig::Kubeconfig;
+use knarr_local_cluster::readiness::NODES;
 use knarr_membership::socket::Request;
+use knarr_os::clock::now;
 use knarr_process::fatal::Fatal;
 use knarr_process::kubeconfig;
 use knarr_process::output::Format;
 use knarr_process::selection;
+use tokio::time::timeout;
 
 use crate::commands::sites::member::{ask, check_refusal};
 use crate::commands::sites::promote::PromoteFlags;
 use crate::commands::sites::remove::RemoveFlags;
 
 const DATA_DIR: &str = "/var/lib/knarr";
+/// The command is needed most while the API server is down.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A group's status, and the credentials for its API server.
+type Report = (Value, Option<Kubeconfig>);
 
 /// Flags of `knarr sites`.
 #[derive(Clone, Debug, Args)]
@@ -65,19 +77,38 @@ pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
         None => {}
     }
 
-    let tree = match &flags.kubeconfig {
-        Some(file) => fetch_from_api(&Kubeconfig::read(file)?).await?,
+    let (mut tree, config) = match &flags.kubeconfig {
+        Some(file) => fetch_from_api(Kubeconfig::read(file)?).await?,
         None => fetch_from_member_or_api(&flags.data_dir).await?,
     };
-
     check_refusal(&tree)?;
-    flags.output.print(&tree, &knarr_diagnosis_core::sites::text(&tree))
+
+    if let Some(config) = config.filter(|_| !tree["leader"].is_null()) {
+        let claims = timeout(LIST_TIMEOUT, claims_at_risk(&config)).await;
+        match claims.unwrap_or_else(|_| Err(Fatal("the API server does not answer".into()))) {
+            Ok(claims) => tree["claims"] = claims.into(),
+            Err(Fatal(why)) => tree["claimsError"] = why.into(),
+        }
+    }
+    flags.output.print(&tree, &knarr_diagnosis_core::sites::text(&tree, now()))
+}
+
+async fn claims_at_risk(config: &Kubeconfig) -> Result<Vec<Value>, Fatal> {
+    let client = Client::connect(config)?;
+    let volumes = client.list(Resource::new("v1", "persistentvolumes"), "", "").await?;
+    if items(&volumes, "/items").next().is_none() {
+        return Ok(Vec::new());
+    }
+    Ok(copies::claims_at_risk(&client.list(NODES, "", "").await?, &volumes))
 }
 
 /// Queries the local member, and falls back to kubectl's current server.
-async fn fetch_from_member_or_api(data_dir: &Path) -> Result<Value, Fatal> {
+async fn fetch_from_member_or_api(data_dir: &Path) -> Result<Report, Fatal> {
     let member_error = match ask(data_dir, Request::Sites, "").await {
-        Ok(status) => return Ok(status),
+        // A witness or `knarr etcd` has no kubeconfig.
+        Ok(status) => {
+            return Ok((status, Kubeconfig::read(&knarr_os::paths::kubeconfig(data_dir)).ok()));
+        }
         Err(error) => error,
     };
 
@@ -89,11 +120,11 @@ async fn fetch_from_member_or_api(data_dir: &Path) -> Result<Value, Fatal> {
 
     let config = kubeconfig::in_use("")?.ok_or(member_error)?;
     eprintln!("No member is running on this machine; querying {}", config.server);
-    fetch_from_api(&config).await
+    fetch_from_api(config).await
 }
 
-async fn fetch_from_api(config: &Kubeconfig) -> Result<Value, Fatal> {
-    let client = Client::connect(config)?;
+async fn fetch_from_api(config: Kubeconfig) -> Result<Report, Fatal> {
+    let client = Client::connect(&config)?;
     let page = client.send(Method::Get, "/sites", "application/json", Bytes::new()).await?;
-    Ok(serde_json::from_slice(&page)?)
+    Ok((serde_json::from_slice(&page)?, Some(config)))
 }

@@ -17,6 +17,39 @@ pub struct Load<'a> {
 
 impl<'a> Load<'a> {
     pub fn start(machine: &'a Machine, programs: &'a [&'a str]) -> Self {
+        Self::start_as(machine, programs, |load| {
+            load.pod("db", "", |program| format!("write {program}"))
+        })
+    }
+
+    /// Starts them in a StatefulSet, whose later Pods check the data.
+    pub fn start_workload(machine: &'a Machine, programs: &'a [&'a str]) -> Self {
+        Self::start_as(machine, programs, |load| {
+            let mut spec =
+                load.pod("db", "", |program| format!("write-or-check {program}"))["spec"].take();
+            spec["restartPolicy"] = "Always".into();
+            json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "db"},
+                "spec": {"selector": {"matchLabels": {"app": "db"}},
+                    "template": {"metadata": {"labels": {"app": "db"}}, "spec": spec}}})
+        })
+    }
+
+    /// Asserts that the StatefulSet's next Pod finds sound data, with these writes.
+    #[track_caller]
+    pub fn assert_has(&self, acknowledged: &[u64]) {
+        for (program, expected) in self.programs.iter().zip(acknowledged) {
+            let file = self.machine.path("acks").join(format!("{program}.found"));
+            eventually(PATIENCE, &format!("the check of {program} passes"), || file.exists());
+            let found: u64 = fs::read_to_string(file).unwrap().parse().unwrap();
+            assert!(found >= *expected, "{program} has {found} of {expected} writes");
+        }
+    }
+
+    fn start_as(
+        machine: &'a Machine,
+        programs: &'a [&'a str],
+        workload: impl FnOnce(&Self) -> Value,
+    ) -> Self {
         let shared = machine.path("acks");
         fs::create_dir(&shared).unwrap();
         fs::set_permissions(&shared, fs::Permissions::from_mode(0o777)).unwrap();
@@ -24,7 +57,7 @@ impl<'a> Load<'a> {
 
         let load = Self { machine, programs };
         let claims: String = load.volumes().map(|name| claim(name, None)).collect();
-        machine.apply(&(claims + &load.pod("db", "", |program| format!("write {program}"))));
+        machine.apply(&format!("{claims}---\n{}", workload(&load)));
         eventually(PATIENCE, "each program has written", || {
             load.acknowledged().iter().all(|number| *number >= 100)
         });
@@ -42,7 +75,7 @@ impl<'a> Load<'a> {
     }
 
     /// A Pod with the claims whose names start with `prefix`.
-    fn pod(&self, name: &str, prefix: &str, arguments: impl Fn(&str) -> String) -> String {
+    fn pod(&self, name: &str, prefix: &str, arguments: impl Fn(&str) -> String) -> Value {
         let mut volumes = Vec::new();
         let mut mounts = Vec::new();
         for name in self.volumes() {
@@ -68,11 +101,10 @@ impl<'a> Load<'a> {
                 "command": Vec::from_iter(line.split(' ')), "volumeMounts": mounts,
                 "env": [{"name": "PATH", "value": "/usr/bin:/bin"}]})
         };
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
             "spec": {"restartPolicy": "Never", "terminationGracePeriodSeconds": 0,
                 "securityContext": {"runAsUser": 65534}, "volumes": volumes,
-                "containers": self.programs.iter().map(container).collect::<Value>()}});
-        format!("---\n{pod}\n")
+                "containers": self.programs.iter().map(container).collect::<Value>()}})
     }
 
     /// Runs each program's check on the claims with a prefix. Returns the output of a failed one.
@@ -81,7 +113,7 @@ impl<'a> Load<'a> {
             let index = self.programs.iter().position(|it| *it == program).unwrap();
             format!("check {program} {}", acknowledged[index])
         };
-        self.machine.apply(&self.pod("check", prefix, arguments));
+        self.machine.apply(&self.pod("check", prefix, arguments).to_string());
 
         let mut phase = String::new();
         eventually(PATIENCE, "the check ends", || {
@@ -100,7 +132,14 @@ impl<'a> Load<'a> {
         let names = || self.volumes().map(|volume| (volume, format!("{prefix}{volume}")));
 
         let acknowledged = self.acknowledged();
-        machine.apply(&names().map(|(volume, name)| snapshot(&name, volume)).collect::<String>());
+        let snapshots: String = names().map(|(volume, name)| snapshot(&name, volume)).collect();
+        // They wait for their class, so they share an instant however slowly kubectl creates them.
+        let class = format!("\"volumeSnapshotClassName\":\"r{round}\",\"source\"");
+        machine.apply(&snapshots.replace("\"source\"", &class));
+        machine.apply(&format!(
+            "{{apiVersion: snapshot.storage.k8s.io/v1, kind: VolumeSnapshotClass,
+              metadata: {{name: r{round}}}, driver: knarr.io/local-path, deletionPolicy: Delete}}"
+        ));
         wait_until_ready(machine, "--all");
         machine.apply(&names().map(|(_, name)| claim(&name, Some(&name))).collect::<String>());
         self.check(&prefix, &acknowledged)

@@ -2,6 +2,9 @@
 
     programs.py write PROGRAM     writes until it is killed; /acks/PROGRAM has the last number
     programs.py check PROGRAM N   checks the data, which must hold the writes up to N
+    programs.py write-or-check PROGRAM
+                                  writes at its first start; later it checks the data, and puts
+                                  the last number that it has found into /acks/PROGRAM.found
 
 Each program has the volume /data/PROGRAM. Two of them also use /data/second.
 """
@@ -9,6 +12,7 @@ Each program has the volume /data/PROGRAM. Two of them also use /data/second.
 import itertools
 import mmap
 import os
+import signal
 import socket
 import sqlite3
 import subprocess
@@ -150,6 +154,11 @@ PROGRAMS: dict[str, tuple[Callable[[], Iterator[int]], Callable[[], int]]] = {
 }
 
 
+def publish(name: str, number: int) -> None:
+    Path(f"/acks/{name}.new").write_text(str(number))
+    os.replace(f"/acks/{name}.new", f"/acks/{name}")
+
+
 def main(verb: str, program: str, acknowledged: str = "0") -> None:
     write, check = PROGRAMS[program]
     if verb == "check":
@@ -157,9 +166,12 @@ def main(verb: str, program: str, acknowledged: str = "0") -> None:
         assert found >= int(acknowledged), f"it has {found} of {acknowledged} writes"
         return
 
+    if verb == "write-or-check" and Path(f"/acks/{program}").exists():
+        publish(f"{program}.found", check())
+        signal.pause()
+
     for number in write():
-        Path(f"/acks/{program}.new").write_text(str(number))
-        os.replace(f"/acks/{program}.new", f"/acks/{program}")
+        publish(program, number)
         time.sleep(0.002)
 
 

@@ -20,6 +20,8 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::commands::volumes::promote::{self, Consent};
+
 const TAINT: &str = "node.kubernetes.io/out-of-service";
 pub(super) const ADVICE: &str = "The Pods of lost Nodes are replaced after about six minutes. To \
     replace them now, run this command again with --out-of-service NODE,...";
@@ -50,11 +52,12 @@ pub(super) async fn ask_and_mark(data: &Path) -> Result<(), Fatal> {
         println!("{ADVICE}");
         return Ok(());
     }
-    mark(data, &names).await
+    mark(data, &names, Consent::Ask).await
 }
 
-/// Taints all of these Nodes, or none if one is unknown or still runs.
-pub(super) async fn mark(data: &Path, names: &[String]) -> Result<(), Fatal> {
+/// Taints all of these Nodes, or none if one is unknown or still runs. Then offers to promote the
+/// copies of their volumes.
+pub(super) async fn mark(data: &Path, names: &[String], consent: Consent) -> Result<(), Fatal> {
     let (client, nodes) = list_nodes(data).await?;
     if let Some(objection) = objection(&nodes, names).await {
         return Err(Fatal(format!(
@@ -70,7 +73,7 @@ pub(super) async fn mark(data: &Path, names: &[String]) -> Result<(), Fatal> {
         println!("Node {name} is out of service.");
     }
     println!("Once a machine is back, remove its taint: kubectl taint node NODE {TAINT}-");
-    Ok(())
+    promote::offer(&client, names, consent).await
 }
 
 async fn list_nodes(data: &Path) -> Result<(Client, Vec<Value>), Fatal> {

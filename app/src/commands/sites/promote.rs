@@ -15,6 +15,7 @@ use knarr_process::fatal::Fatal;
 
 use crate::commands::sites::member::{ask, check_refusal};
 use crate::commands::sites::out_of_service;
+use crate::commands::volumes::promote::Consent;
 
 const EFFECT: &str = "This member becomes the only one of its group, in a new epoch. When other \
     members return, they set their data aside and join it.";
@@ -38,6 +39,22 @@ pub(crate) struct PromoteFlags {
     /// command lists the Nodes and asks.
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     out_of_service: Vec<String>,
+    /// Also promote the standby copies of the volumes on those Nodes.
+    ///
+    /// Writes since the last copy are lost. Without this flag or --yes, the command lists the
+    /// copies and asks.
+    #[arg(long, requires = "out_of_service")]
+    volumes: bool,
+}
+
+impl PromoteFlags {
+    fn consent(&self) -> Consent {
+        match (self.volumes, self.confirm.yes || !io::stdin().is_terminal()) {
+            (true, _) => Consent::Given,
+            (false, true) => Consent::Withheld,
+            (false, false) => Consent::Ask,
+        }
+    }
 }
 
 /// Prints the data that would be lost, asks for confirmation, and promotes the local member.
@@ -60,7 +77,7 @@ pub(crate) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> 
             println!("{} is already promoted; nothing was changed.", flags.site);
             return Ok(());
         }
-        return out_of_service::mark(data, &flags.out_of_service).await;
+        return out_of_service::mark(data, &flags.out_of_service, flags.consent()).await;
     }
 
     println!("{}", text(&preview));
@@ -90,7 +107,7 @@ pub(crate) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> 
             Ok(())
         }
         [] => out_of_service::ask_and_mark(data).await,
-        names => out_of_service::mark(data, names).await,
+        names => out_of_service::mark(data, names, flags.consent()).await,
     }
 }
 

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::local_volumes::{DELETING, is_local_path, is_released, parse_names};
 use crate::storage::{BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE};
+use crate::volume_transfers::{COPY_OF, DIVERGED};
 
 /// The KeptVolume resource.
 pub const RECORDS: Resource = Resource::new("storage.knarr.io/v1", "keptvolumes");
@@ -90,7 +91,10 @@ pub fn to_record(volume: &Value) -> Value {
 /// The PersistentVolume that replaces a record.
 pub fn to_volume(record: &Value) -> Value {
     let mut volume = converted(record, "v1", "PersistentVolume");
-    remove_annotations(&mut volume, &[KEPT_SINCE, KEPT_UNTIL, RENEWED, DELETING]);
+    remove_annotations(
+        &mut volume,
+        &[KEPT_SINCE, KEPT_UNTIL, RENEWED, DELETING, COPY_OF, DIVERGED],
+    );
     volume
 }
 

@@ -12,3 +12,4 @@ pub mod sysctl;
 pub mod taint;
 pub mod volume_archives;
 pub mod volume_snapshots;
+pub mod volume_transfers;

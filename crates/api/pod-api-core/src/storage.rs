@@ -15,6 +15,7 @@ use knarr_views_core::{
 use serde::{Deserialize, Deserializer};
 
 use crate::placement::RequiredNodeAffinity;
+use crate::volume_transfers::{OWNERSHIP, Ownership};
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::{LabelSelector, ObjectKey};
 
@@ -136,6 +137,8 @@ pub struct PersistentVolume {
     pub csi: Option<CsiSource>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
+    /// Whether a move keeps new Pods from using it.
+    pub is_moving: bool,
     /// Whether it is being deleted.
     pub is_deleting: bool,
 }
@@ -284,6 +287,7 @@ struct Object {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Metadata {
+    name: Box<str>,
     uid: Box<str>,
     #[serde(deserialize_with = "or_default")]
     labels: BTreeMap<String, String>,
@@ -376,6 +380,8 @@ impl From<Object> for PersistentVolume {
     fn from(object: Object) -> Self {
         let required = api::VolumeNodeAffinity(&object.spec.node_affinity).required().json();
         let affinity = json!({"requiredDuringSchedulingIgnoredDuringExecution": required});
+        let ownership = object.metadata.annotations.get(OWNERSHIP).map(|text| &**text);
+        let ownership = Ownership::parse(&object.metadata.name, ownership).unwrap_or_default();
 
         Self {
             class: object.class().unwrap_or_default(),
@@ -383,6 +389,7 @@ impl From<Object> for PersistentVolume {
             node_affinity: RequiredNodeAffinity::new(&Value::Null, &affinity),
             bound_by_controller: object.metadata.annotations.contains_key(BOUND_BY_CONTROLLER),
             provisioned_by: object.annotation(PROVISIONED_BY),
+            is_moving: ownership.last_move.is_some_and(|it| it.holds_pods()),
             claim: object.spec.claim_ref,
             csi: object.spec.csi,
             phase: object.status.phase,

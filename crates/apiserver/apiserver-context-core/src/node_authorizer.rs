@@ -15,6 +15,7 @@ use knarr_json_core::Value;
 use knarr_network_api_core::bgp_peer::PASSWORDS;
 use knarr_pod_api_core::local_volumes::{is_local_path, is_volume_name, released_volumes};
 use knarr_pod_api_core::storage::volume_claim;
+use knarr_pod_api_core::volume_transfers::requests::RELAY_PATH;
 use knarr_views_core as api;
 
 use crate::context::Context;
@@ -213,6 +214,7 @@ impl Question<'_> {
         match (request.group.as_str(), resource) {
             _ if request.path.as_deref() == Some(TUNNEL_PATH) => allow_if(verb == "get", ""),
             _ if request.path.as_deref() == Some(WATCH_STREAM_PATH) => allow_if(verb == "post", ""),
+            _ if request.path.as_deref() == Some(RELAY_PATH) => allow_if(verb == "post", ""),
             _ if request.path.is_some() => self.by_rules(),
             // Any node may `get` the BGP passwords. Other verbs follow the rule for all Secrets.
             ("", "secrets") if verb == "get" && self.is_bgp_password_secret() => {

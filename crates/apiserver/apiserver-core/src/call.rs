@@ -16,6 +16,7 @@ use knarr_apiserver_context_core::{Exchange, User, usage};
 use knarr_flowcontrol_core::Flow;
 use knarr_gostd_core::duration::parse_nanos;
 use knarr_history_core::Author;
+use knarr_pod_api_core::volume_transfers::requests::RELAY_PATH;
 
 use crate::read::{self, Rendering};
 use crate::request_labels::RequestLabels;
@@ -178,6 +179,9 @@ async fn dispatch(
     }
     if info.path == TUNNEL_PATH {
         return tunnel::offer(&exchange.context(), request, user);
+    }
+    if info.path == RELAY_PATH {
+        return crate::volume_transfer::relay(&exchange.context(), &info, user);
     }
     if request.path == WATCH_STREAM_PATH {
         return multiplex::open(request);

@@ -53,6 +53,7 @@ mod subresource;
 mod takeover;
 mod token_request;
 mod tunnel;
+mod volume_transfer;
 mod watch;
 mod write;
 

@@ -27,6 +27,7 @@ use knarr_mvcc_core::{
     Compare, CompareOp, CompareTarget, KeyRange, KeyValue, LeaseId, Op, OpResponse, Query,
     Revision, Txn, TxnResponse,
 };
+use knarr_pod_api_core::volume_transfers::DRAINING;
 use knarr_strategies_core as strategies;
 use knarr_strategies_core::ip_port_allocation::{Charge, Claims};
 use knarr_strategies_core::{Strategy, meta};
@@ -38,6 +39,7 @@ use crate::patch::{self, Patch};
 use crate::read::{Rendering, list_metadata, object_response, selected};
 use crate::response::Response;
 use crate::subresource::Subresource;
+use crate::volume_transfer;
 use crate::{audit, bindings, eviction, past};
 
 mod applied_nulls;
@@ -752,6 +754,9 @@ impl Write {
         let key = self.kind.key(&self.target);
         let is_eviction = matches!(self.operation, Operation::Evict(_));
         let charges = if is_eviction { eviction::charge_budget(ctx, &tree)? } else { None };
+        if is_eviction && volume_transfer::defers_eviction(ctx, &tree, &self.user) {
+            return self.defer_eviction(ctx, tree);
+        }
         let charges: Vec<Charge> = charges.into_iter().collect();
 
         match delete::deletion(&self.kind, &tree, options, ctx.now) {
@@ -771,6 +776,25 @@ impl Write {
                 Ok(WritePlan { stored: Some(bytes.clone()), shown: bytes, code: 200, key, claims })
             }
         }
+    }
+
+    /// Marks a Pod that the move of its volumes will evict, which then charges its budget.
+    fn defer_eviction(&mut self, ctx: &Context, mut pod: Value) -> Result<WritePlan, Status> {
+        let name = &self.target.name;
+        self.admission_warnings.push(format!(
+            "Pod {name} stops once its volumes are copied to another node: see `knarr volumes list`"
+        ));
+
+        pod["metadata"]["annotations"][DRAINING] = "true".into();
+        let bytes = self.encode(ctx, None, &mut pod)?;
+        let key = self.kind.key(&self.target);
+        Ok(WritePlan {
+            stored: Some(bytes.clone()),
+            shown: bytes,
+            code: 200,
+            key,
+            claims: Claims::default(),
+        })
     }
 
     /// Runs admission, and records its warnings and any about orphaned dependents.

@@ -64,6 +64,7 @@ mod storage;
 mod storage_version_migration;
 mod structural;
 mod volume;
+mod volume_ownership;
 mod volume_source;
 pub mod warnings;
 mod webhook;
@@ -324,9 +325,11 @@ static STRATEGIES: &[Strategy] = &[
         prepare: |ctx, attributes, tree| {
             pending(ctx, attributes, tree);
             persistent_volume::note_transition(tree, attributes.old, ctx.now);
+            volume_ownership::protect(attributes, tree);
         },
         validate: |attributes, tree, out| {
-            persistent_volume::validate_volume(tree, attributes.old, out)
+            let placed = volume_ownership::old_with_new_owner(attributes, tree);
+            persistent_volume::validate_volume(tree, placed.as_ref().or(attributes.old), out)
         },
         ..row("", "persistentvolumes")
     },

@@ -3,6 +3,7 @@
 //! A [`Scan`] walks a source, compares it with the manifest of its previous pass, and gives the
 //! differences to a [`Target`]: a [`Mirror`] directory, or an [`archive`]. [`snapshot`] repeats
 //! that until little is left, and makes the last pass while the writers are paused.
+//! [`transfer`] makes a tree on another machine equal, and sends only the blocks that differ.
 //!
 //! Owners, modes, times, extended attributes (which hold ACLs), links, special files and holes are
 //! kept.
@@ -18,6 +19,7 @@ mod manifest;
 mod mirror;
 mod scan;
 mod snapshot;
+pub mod transfer;
 
 use std::fs::File;
 use std::io;
@@ -30,7 +32,7 @@ pub use attributes::Attributes;
 pub use limits::Limits;
 pub use mirror::Mirror;
 pub use scan::{Scan, Trust};
-pub use snapshot::{NoWriters, Pause, Snapshot, copy_tree, snapshot};
+pub use snapshot::{NoWriters, Pause, Snapshot, Stage, copy_tree, snapshot, update_stages};
 
 const WITHIN: ResolveFlags =
     ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_XDEV);

@@ -1,4 +1,4 @@
-//! What stops a copy: a cancellation, a deadline, its size, or the disk's free space.
+//! The limits of a copy: a cancellation, a deadline, its size, or the disk's free space.
 
 use std::io;
 use std::os::fd::AsFd;

@@ -7,6 +7,7 @@ use rustix::fs::{FileType, Stat};
 
 const DIRECTORY: u8 = 1;
 const TRUSTED: u8 = 2;
+const LATER_LINK: u8 = 4;
 const HEADER: usize = 5 + 8 * 5;
 
 /// Differs after an entry was modified or replaced. Unlike the modification time, a program cannot
@@ -28,6 +29,8 @@ pub(crate) struct Record {
     pub(crate) depth: u16,
     pub(crate) name: Vec<u8>,
     pub(crate) is_dir: bool,
+    /// Whether an earlier entry is the same file. The rename of a directory can change that.
+    pub(crate) is_later_link: bool,
     /// Whether each later modification changes the stamp.
     is_trusted: bool,
     stamp: Stamp,
@@ -43,10 +46,13 @@ impl Record {
         out: &mut impl Write,
         (depth, name): (u16, &[u8]),
         stat: &Stat,
+        is_later_link: bool,
         is_trusted: bool,
     ) -> io::Result<()> {
         let length = u16::try_from(name.len()).map_err(io::Error::other)?;
-        let flags = (u8::from(is_dir(stat)) * DIRECTORY) | (u8::from(is_trusted) * TRUSTED);
+        let flags = (u8::from(is_dir(stat)) * DIRECTORY)
+            | (u8::from(is_later_link) * LATER_LINK)
+            | (u8::from(is_trusted) * TRUSTED);
 
         out.write_all(&depth.to_le_bytes())?;
         out.write_all(&length.to_le_bytes())?;
@@ -71,6 +77,7 @@ impl Record {
             depth: u16::from_le_bytes([depth_low, depth_high]),
             name,
             is_dir: flags & DIRECTORY != 0,
+            is_later_link: flags & LATER_LINK != 0,
             is_trusted: flags & TRUSTED != 0,
             stamp: Stamp(std::array::from_fn(|index| u64::from_le_bytes(fields[index]))),
         }))

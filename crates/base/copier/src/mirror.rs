@@ -21,14 +21,16 @@ const CHUNK: usize = 128 << 10;
 /// The bytes written between two checks of the free space.
 const SPACE_STEP: u64 = 4 << 20;
 /// What a new entry is taken to use, besides its data.
-const BLOCK: u64 = 4096;
+pub(crate) const BLOCK: u64 = 4096;
 
 /// A [`Target`] that writes to a directory.
 pub struct Mirror {
     root: Rc<OwnedFd>,
+    /// It shows the disk's free space, which a quota on the root would hide.
+    parent: OwnedFd,
     /// The directory of the last entry.
     last_dir: (PathBuf, Rc<OwnedFd>),
-    /// What stops it. They may change between passes.
+    /// Its limits, which may change between passes.
     pub limits: Limits,
     /// If set, it counts the extended attributes that cannot be set, which otherwise fail the copy.
     pub refused_xattrs: Option<u64>,
@@ -48,6 +50,7 @@ impl Mirror {
         let root = Rc::new(fs::openat(CWD, dir, DIRECTORY, Mode::empty())?);
         Ok(Self {
             last_dir: (PathBuf::new(), root.clone()),
+            parent: fs::openat(&root, "..", DIRECTORY, Mode::empty())?,
             root,
             limits,
             refused_xattrs: None,
@@ -65,7 +68,7 @@ impl Mirror {
         Ok(fs::syncfs(&self.root)?)
     }
 
-    fn open_dir(&self, path: &Path) -> io::Result<Rc<OwnedFd>> {
+    pub(crate) fn open_dir(&self, path: &Path) -> io::Result<Rc<OwnedFd>> {
         if path.as_os_str().is_empty() {
             return Ok(self.root.clone());
         }
@@ -91,7 +94,7 @@ impl Mirror {
         self.limits.check()?;
         if self.allowance < bytes {
             self.allowance = bytes.max(SPACE_STEP);
-            self.limits.check_space(&self.root, self.allowance)?;
+            self.limits.check_space(&self.parent, self.allowance)?;
         }
         self.allowance -= bytes;
         Ok(())
@@ -103,6 +106,16 @@ impl Mirror {
         let (dir, name) = self.locate(path)?;
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         Ok(fs::openat(dir, name, flags, Mode::RUSR | Mode::WUSR)?.into())
+    }
+
+    /// Opens an existing regular file for writing.
+    pub(crate) fn open_file(&mut self, path: &Path) -> io::Result<File> {
+        let (dir, name) = self.locate(path)?;
+        let handle = fs::openat2(&dir, name, HANDLE, Mode::empty(), WITHIN)?;
+        if FileType::from_raw_mode(fs::fstat(&handle)?.st_mode) != FileType::RegularFile {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "it is not a regular file"));
+        }
+        File::options().write(true).open(by_descriptor(&handle))
     }
 
     /// The file at an entry's path, with its size. One of an earlier pass is kept as a base, unless
@@ -257,7 +270,7 @@ pub(crate) fn read_up_to(file: &File, buffer: &mut [u8], offset: u64) -> io::Res
 }
 
 /// Makes a range read as zeros, as a hole if the file system can punch one.
-fn clear(file: &File, range: Range<u64>) -> io::Result<()> {
+pub(crate) fn clear(file: &File, range: Range<u64>) -> io::Result<()> {
     if range.is_empty() {
         return Ok(());
     }

@@ -45,9 +45,9 @@ pub enum Trust {
 pub struct Scan<'a> {
     /// The open root of the tree.
     pub source: &'a File,
-    /// What stops it.
+    /// The limits of the pass.
     pub limits: &'a Limits,
-    /// What its manifest vouches for.
+    /// The entries that its manifest marks as trusted.
     pub trust: Trust,
     /// Fails the pass if it finds an entry that has changed since this time.
     pub unchanged_since: Option<SystemTime>,
@@ -183,10 +183,12 @@ impl<R: BufRead, W: Write> Walk<'_, R, W> {
         if let Some(old) = old.filter(|old| !old.is_dir)
             && let Ok(stat) = fs::statat(&self.parent().fd, name, AtFlags::SYMLINK_NOFOLLOW)
             && old.matches(&stat)
-            && self.links.get(&Stamp::of(&stat)).is_none_or(|first| !first.was_put)
+            && let first = self.links.get(&Stamp::of(&stat))
+            && old.is_later_link == first.is_some()
+            && first.is_none_or(|first| !first.was_put)
         {
-            self.remember_link(&stat, false)?;
-            return self.record(&stat, true).map(|()| false);
+            self.record(&stat, true)?;
+            return self.remember_link(&stat, false).map(|()| false);
         }
 
         let handle = match fs::openat2(&self.parent().fd, name, HANDLE, Mode::empty(), WITHIN) {
@@ -313,7 +315,7 @@ impl<R: BufRead, W: Write> Walk<'_, R, W> {
         };
         let name = self.path.file_name().unwrap_or_default().as_bytes();
         let depth = self.depth();
-        Record::write(&mut self.next, (depth, name), stat, is_trusted)
+        Record::write(&mut self.next, (depth, name), stat, !is_first_link, is_trusted)
     }
 
     fn check_unchanged(&self, stat: &Stat) -> io::Result<()> {
@@ -323,7 +325,7 @@ impl<R: BufRead, W: Write> Walk<'_, R, W> {
     }
 }
 
-fn changed_at(stat: &Stat) -> SystemTime {
+pub(crate) fn changed_at(stat: &Stat) -> SystemTime {
     let seconds = Duration::from_secs(stat.st_ctime.try_into().unwrap_or(0));
     SystemTime::UNIX_EPOCH + seconds + Duration::from_nanos(stat.st_ctime_nsec)
 }

@@ -5,12 +5,15 @@
 //! page changes that time, until the page has been written back. So each pass syncs the file system
 //! first, and vouches only for the files that last changed well before that.
 
+mod stage;
+
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Seek as _};
 use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+pub use self::stage::{Stage, update_stages};
 use crate::{Limits, Mirror, Scan, Trust};
 
 /// Covers coarse timestamps, and a write that was stamped but has not ended.
@@ -47,7 +50,7 @@ impl Pause for NoWriters {
     }
 }
 
-/// What [`snapshot`] has made.
+/// The result of [`snapshot`].
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     /// The instant that the copies hold.
@@ -64,20 +67,33 @@ struct Copy {
     mirror: Mirror,
     /// That of the last pass, and the file for the next.
     manifests: [File; 2],
+    /// False after a pass has failed, when the mirror matches no manifest.
+    matches_manifest: bool,
 }
 
 impl Copy {
     fn open(source: &Path, target: &Path, limits: &Limits) -> io::Result<Self> {
+        Self::with_scratch_in(target, source, target, limits)
+    }
+
+    fn with_scratch_in(
+        dir: &Path,
+        source: &Path,
+        target: &Path,
+        limits: &Limits,
+    ) -> io::Result<Self> {
         // Unlinked at once, so that nothing is left after a crash.
         let scratch = || {
-            let path = target.join("manifest");
-            let file = File::options().read(true).write(true).create_new(true).open(&path)?;
+            let path = dir.join("scratch");
+            let file =
+                File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
             std::fs::remove_file(path).map(|()| file)
         };
         Ok(Self {
-            source: File::open(source).map_err(|error| crate::named(source, &error))?,
+            source: open_source(source)?,
             mirror: Mirror::open(target, limits.clone())?,
             manifests: [scratch()?, scratch()?],
+            matches_manifest: true,
         })
     }
 
@@ -89,22 +105,28 @@ impl Copy {
 
         let limits = self.mirror.limits.clone();
         let scan = Scan { source: &self.source, limits: &limits, trust, unchanged_since };
+        self.matches_manifest = false;
         let bytes = scan.run(BufReader::new(previous), BufWriter::new(next), &mut self.mirror)?;
+        self.matches_manifest = true;
         self.manifests.swap(0, 1);
         Ok(bytes)
     }
+}
 
-    /// Makes each further write change a stamp, and returns what a pass can vouch for then.
-    fn sync_source(&self) -> io::Result<Trust> {
-        let magic = rustix::fs::fstatfs(&self.source)?.f_type;
-        if !STAMPING_FILE_SYSTEMS.iter().any(|known| i64::from(*known) == magic) {
-            return Ok(Trust::Nothing);
-        }
+pub(crate) fn open_source(source: &Path) -> io::Result<File> {
+    File::open(source).map_err(|error| crate::named(source, &error))
+}
 
-        let before = SystemTime::now() - RECENT;
-        rustix::fs::syncfs(&self.source)?;
-        Ok(Trust::ChangedBefore(before))
+/// Makes each further write change a stamp, and returns the entries that a pass can trust then.
+pub(crate) fn sync_source(source: &File) -> io::Result<Trust> {
+    let magic = rustix::fs::fstatfs(source)?.f_type;
+    if !STAMPING_FILE_SYSTEMS.iter().any(|known| i64::from(*known) == magic) {
+        return Ok(Trust::Nothing);
     }
+
+    let before = SystemTime::now() - RECENT;
+    rustix::fs::syncfs(source)?;
+    Ok(Trust::ChangedBefore(before))
 }
 
 /// Copies the contents of `source` into the empty directory `target`, durably and in one pass.
@@ -129,9 +151,14 @@ pub fn snapshot(
     pause: impl FnOnce(Duration) -> io::Result<Box<dyn Pause>>,
 ) -> io::Result<Snapshot> {
     let copies = trees.iter().map(|(source, target, limits)| Copy::open(source, target, limits));
-    let mut copies = copies.collect::<io::Result<Vec<Copy>>>()?;
+    copy_at_once(&mut copies.collect::<io::Result<Vec<Copy>>>()?, pause)
+}
 
-    let paused = pause(catch_up(&mut copies)?)?;
+fn copy_at_once(
+    copies: &mut [Copy],
+    pause: impl FnOnce(Duration) -> io::Result<Box<dyn Pause>>,
+) -> io::Result<Snapshot> {
+    let paused = pause(catch_up(copies)?)?;
     let taken_at = SystemTime::now();
     let period = paused.period();
     let last_pass = |copy: &mut Copy| {
@@ -150,7 +177,8 @@ pub fn snapshot(
 fn catch_up(copies: &mut [Copy]) -> io::Result<Duration> {
     let mut took = Duration::MAX;
     for _ in 0..MAX_PASSES {
-        let trusts = copies.iter().map(Copy::sync_source).collect::<io::Result<Vec<Trust>>>()?;
+        let trusts = copies.iter().map(|copy| sync_source(&copy.source));
+        let trusts = trusts.collect::<io::Result<Vec<Trust>>>()?;
 
         let began = Instant::now();
         for (copy, trust) in copies.iter_mut().zip(trusts) {

@@ -4,4 +4,5 @@
 mod archives;
 mod copies;
 mod snapshots;
+mod transfers;
 mod trees;

@@ -32,6 +32,18 @@ const CHANGES: [&str; 14] = [
     "touch -r $1 ../time && sed -i s/^/1/ $1 && touch -r ../time $1",
 ];
 
+/// A script with four of the [`CHANGES`].
+pub fn random_changes(random: &mut Random) -> String {
+    let paths = ["a", "a/b", "a/b/c", "a/b/c/hard", "a/b/file", "a/z", "empty", "empty/b", "z"];
+    let mut script = String::new();
+    for _ in 0..4 {
+        let [one, other] = [(); 2].map(|()| paths[random.index(paths.len())]);
+        let change = CHANGES[random.index(CHANGES.len())];
+        script += &format!("(set -- {one} {other}; {change}) || true\n");
+    }
+    script
+}
+
 fn pass(source: &Path, previous: &[u8], target: &mut dyn Target) -> Vec<u8> {
     // Only a change in a later tick of the clock gets another time.
     let trust = Trust::ChangedBefore(SystemTime::now() - Duration::from_millis(10));
@@ -43,13 +55,12 @@ fn pass(source: &Path, previous: &[u8], target: &mut dyn Target) -> Vec<u8> {
 }
 
 /// Waits until all changes so far are old enough to be trusted.
-fn age(by: Duration) {
+pub fn age(by: Duration) {
     std::thread::sleep(by + Duration::from_millis(15));
 }
 
 #[test]
 fn mirror_follows_random_changes() {
-    let paths = ["a", "a/b", "a/b/c", "a/b/c/hard", "a/b/file", "a/z", "empty", "empty/b", "z"];
     for seed in 0..8 {
         let mut random = Random(seed);
         let dir = tree();
@@ -59,12 +70,7 @@ fn mirror_follows_random_changes() {
         let mut manifest = Vec::new();
 
         for round in 0..12 {
-            let mut script = String::new();
-            for _ in 0..4 {
-                let [one, other] = [(); 2].map(|()| paths[random.index(paths.len())]);
-                let change = CHANGES[random.index(CHANGES.len())];
-                script += &format!("(set -- {one} {other}; {change}) || true\n");
-            }
+            let script = random_changes(&mut random);
             shell(&source, &script);
             age(Duration::ZERO);
 

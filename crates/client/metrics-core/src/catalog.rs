@@ -369,6 +369,8 @@ catalog! {
         "`/metrics` on port 10250."
     {
         Gauge kubelet_active_pods(&["static"]) "Pods of the node that have not terminated.";
+        Gauge knarr_volume_standby_age_seconds(&["persistentvolume"])
+            "Age of a standby copy on this node; `+Inf` until the first is complete.";
         Counter kubelet_admission_rejections_total(&["reason"]) "Pods that the kubelet rejected.";
         Counter kubelet_certificate_manager_client_expiration_renew_errors
             "Failed renewals of the client certificate.";

@@ -156,6 +156,13 @@ impl Ask {
         })
     }
 
+    /// The time limit of a POST whose path ends in `?timeout=Ns`. The API server does not apply
+    /// that parameter to what it proxies, and the key cannot run again until the answer comes.
+    pub fn timeout(&self) -> Option<Duration> {
+        let Self::Post { path, .. } = self else { return None };
+        path.rsplit_once("?timeout=")?.1.strip_suffix('s')?.parse().ok().map(Duration::from_secs)
+    }
+
     /// Whether an error is an ordinary answer to this query.
     pub fn expects_errors(&self) -> bool {
         matches!(self, Self::Path(_) | Self::Delete(_) | Self::Rewrite { .. } | Self::Post { .. })

@@ -13,6 +13,7 @@ use knarr_reconcile_core::{
     Ask, EventSource, Execution, Finished, Outcome, Step, Usage, Verdict, WorkItem, Write,
     classify_failure,
 };
+use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use crate::call_limits::Callees;
@@ -73,7 +74,15 @@ impl PlanExecutor {
             };
             let is_watched = matches!(ask, Ask::Watched { .. });
             let client = if is_watched { &self.watcher } else { &self.client };
-            let answer = client.request(&request).await;
+            let answer = match ask.timeout() {
+                Some(limit) => {
+                    timeout(limit, client.request(&request)).await.unwrap_or_else(|_| {
+                        let message = format!("timed out after {limit:?}");
+                        Err(ClientError::Refused(Status::new(Reason::ServiceUnavailable, message)))
+                    })
+                }
+                None => client.request(&request).await,
+            };
 
             if let Err(error) = &answer {
                 let is_routine = ask.expects_errors()

@@ -38,6 +38,7 @@ pub mod legacy_token_cleaner;
 mod live_read;
 pub mod local_path_provisioner;
 pub mod local_snapshots;
+pub mod local_transfers;
 pub mod namespace;
 mod namespace_aggregated;
 pub mod network_policy;
@@ -120,6 +121,7 @@ pub fn enabled_controllers(config: &Config) -> Vec<Controller> {
         legacy_token_cleaner::controller(),
         local_path_provisioner::controller(),
         local_snapshots::controller(),
+        local_transfers::controller(),
         namespace::controller(&namespaced),
         network_policy::controller(),
         node_ipam::controller(),

@@ -29,6 +29,7 @@ use knarr_pod_api_core::storage::{
     SELECTED_NODE, StorageClass,
 };
 use knarr_pod_api_core::volume_snapshots::SNAPSHOTS;
+use knarr_pod_api_core::volume_transfers::{HOSTNAME_LABEL, host, place};
 use knarr_reconcile_core::{
     CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan,
     Wake, Watch, Write,
@@ -37,7 +38,7 @@ use knarr_views_core as api;
 use knarr_views_core::PersistentVolumeMode;
 
 use self::keeping::BY_KEEPING_HOST;
-pub(crate) use self::keeping::is_ephemeral;
+pub(crate) use self::keeping::{is_ephemeral, kept_until};
 use self::on_node::PROVISIONING;
 use self::removal::BY_RELEASED_VOLUME;
 use crate::csi::without_finalizer;
@@ -47,8 +48,7 @@ use crate::fields::{
     STORAGE_CLASSES,
 };
 use crate::local_snapshots::snapshot_source;
-
-const HOSTNAME: &str = "kubernetes.io/hostname";
+use crate::local_transfers;
 
 /// The controller's definition.
 pub fn controller() -> Controller {
@@ -170,16 +170,12 @@ pub(crate) fn is_ours(volume: &CachedObject) -> bool {
 }
 
 pub(crate) fn hostname(node: &CachedObject) -> &str {
-    node.meta.labels.get(HOSTNAME).unwrap_or(&node.key.name)
+    node.meta.labels.get(HOSTNAME_LABEL).unwrap_or(&node.key.name)
 }
 
 /// The [`hostname`] of a volume's node.
 pub(crate) fn host_of(volume: &CachedObject) -> String {
-    let tree = volume.tree();
-    let affinity = api::PersistentVolume(&tree).spec().node_affinity().required();
-    let term = affinity.node_selector_terms().next();
-    let host = term.and_then(|term| term.match_expressions().next()?.values().next());
-    host.unwrap_or_default().to_owned()
+    host(&volume.tree()).to_owned()
 }
 
 fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
@@ -382,8 +378,8 @@ fn publish_volume(claim: &CachedObject, class: &CachedObject, volume: Value) -> 
     let plan = Plan::writes([Write::create(VOLUMES, "", volume)].into()).with_event(done);
 
     let parameters = class.facts::<StorageClass>().parameters.keys().map(String::as_str);
-    let mut ignored: Vec<&str> =
-        parameters.filter(|name| ![NODE_PATH, KEEP_PARAMETER].contains(name)).collect();
+    let supported = [&[NODE_PATH, KEEP_PARAMETER][..], &local_transfers::PARAMETERS].concat();
+    let mut ignored: Vec<&str> = parameters.filter(|name| !supported.contains(name)).collect();
     if !class.facts::<StorageClass>().mount_options.is_empty() {
         ignored.push("mountOptions");
     }
@@ -392,9 +388,8 @@ fn publish_volume(claim: &CachedObject, class: &CachedObject, volume: Value) -> 
     }
     let class = &class.key.name;
     let ignored = ignored.join(", ");
-    let why = format!(
-        "StorageClass {class} supports only {NODE_PATH} and {KEEP_PARAMETER}; ignored: {ignored}"
-    );
+    let why =
+        format!("StorageClass {class} supports only {}; ignored: {ignored}", supported.join(", "));
     plan.with_event(event(claim, EventKind::Warning, "UnsupportedParameters", why))
 }
 
@@ -408,8 +403,6 @@ fn new_volume(
     let claim = cached_claim.tree();
     let class_tree = class.tree();
     let ObjectKey { namespace, name: claim_name } = &*cached_claim.key;
-    let term = json!({"matchExpressions": [{"key": HOSTNAME, "operator": "In",
-        "values": [hostname(node)]}]});
 
     let mut annotations = json!({PROVISIONED_BY: PROVISIONER});
     if keeping::is_ephemeral(cached_claim) {
@@ -418,7 +411,7 @@ fn new_volume(
         annotations[KEEP_DELETED] = keep.as_str().into();
     }
 
-    json!({"apiVersion": "v1", "kind": "PersistentVolume",
+    let mut volume = json!({"apiVersion": "v1", "kind": "PersistentVolume",
     "metadata": {"name": name, "annotations": annotations},
     "spec": {
         "capacity": {"storage": claim["spec"]["resources"]["requests"]["storage"]},
@@ -428,7 +421,7 @@ fn new_volume(
         "storageClassName": class.key.name,
         "claimRef": {"apiVersion": "v1", "kind": "PersistentVolumeClaim",
             "namespace": namespace, "name": claim_name, "uid": cached_claim.meta.uid},
-        "local": {"path": path},
-        "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
-    }})
+    }});
+    place(&mut volume, hostname(node), path);
+    volume
 }

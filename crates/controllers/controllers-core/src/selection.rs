@@ -18,7 +18,7 @@ const OF_API_SERVER: &str =
 const ADD_ONS: &str = "cluster-network-policy-controller csi-attacher csi-capacity csi-modifier \
     csi-provisioner csi-resizer helm-controller ingress-annotations-controller \
     kubelet-serving-approver local-path-provisioner local-snapshot-controller \
-    network-policy-controller service-lb-controller";
+    local-volume-transfer-controller network-policy-controller service-lb-controller";
 
 /// Each line has a controller's name, followed by upstream's and its former names.
 const ALIASES: &str = "\

@@ -228,6 +228,26 @@ fn volumes_of_one_pod_share_an_instant_or_get_a_warning() {
 }
 
 #[test]
+fn snapshot_waits_for_the_late_content_of_another_volume() {
+    let mut sim = cluster();
+    let volume = |name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}});
+    sim.put(json!({"apiVersion": "v1", "kind": "Pod",
+        "metadata": {"name": "db", "namespace": "x"},
+        "spec": {"volumes": [volume("data"), volume("wal")]}}));
+
+    put_snapshot(&mut sim, "a", "data");
+    sim.settle();
+    sim.refuse = Some((CONTENTS, "busy".into()));
+    put_snapshot(&mut sim, "b", "wal");
+    pass(&mut sim, 20);
+    sim.refuse = None;
+    pass(&mut sim, 20);
+
+    let first = &requests(&sim, "Take")[0];
+    assert!(first.contains("snapcontent-a") && first.contains("snapcontent-b"), "{first}");
+}
+
+#[test]
 fn snapshots_count_towards_the_storage_quota() {
     let mut sim = cluster();
     sim.put(json!({"apiVersion": "v1", "kind": "ResourceQuota",

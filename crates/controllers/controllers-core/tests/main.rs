@@ -7,6 +7,7 @@ mod golden;
 mod growth;
 mod kept_volumes;
 mod local_snapshots;
+mod local_transfers;
 mod network_policy;
 mod node_heartbeat;
 mod plan_size;

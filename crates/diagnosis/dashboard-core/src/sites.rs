@@ -3,8 +3,9 @@
 use alloc::format;
 use alloc::vec::Vec;
 
+use jiff::Timestamp;
 use knarr_api_core::json::{items, text};
-use knarr_diagnosis_core::{Snapshot, sites};
+use knarr_diagnosis_core::{BRIEF, Snapshot, copies, sites};
 use knarr_json_core::Value;
 use maud::{Markup, html};
 
@@ -25,7 +26,9 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         Err(problem) => return Err(card(problem.render(at))),
     };
 
-    let mut names = Vec::from_iter(items(report, "/members").map(|it| text(it, "/site")));
+    let report = &with_claims(report, cluster);
+    let named = items(report, "/members").chain(items(report, "/claims"));
+    let mut names = Vec::from_iter(named.map(|it| text(it, "/site")));
     names.sort_unstable();
     names.dedup();
     let notes = sites::notes(report);
@@ -38,8 +41,27 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
                 None => (notice(State::Bad, "There is no leader", &notes)),
             }
         }
-        div.sites { @for name in names { (site(name, report)) } }
+        div.sites { @for name in names { (site(name, report, cluster.now())) } }
     })
+}
+
+fn with_claims(report: &Value, cluster: &Snapshot) -> Value {
+    let claims = read(cluster, "/api/v1/persistentvolumes").and_then(|volumes| {
+        let has_volumes = items(volumes, "/items").next().is_some();
+        let nodes = if has_volumes {
+            read(cluster, &format!("{BRIEF}/api/v1/nodes"))?
+        } else {
+            &Value::Null
+        };
+        Ok(copies::claims_at_risk(nodes, volumes))
+    });
+
+    let mut report = report.clone();
+    match claims {
+        Ok(claims) => report["claims"] = claims.into(),
+        Err(problem) => report["claimsError"] = problem.message().into(),
+    }
+    report
 }
 
 fn read_report(cluster: &Snapshot) -> Result<&Value, Problem> {
@@ -80,18 +102,24 @@ fn health(member: &Value) -> State {
     }
 }
 
-fn site(name: &str, report: &Value) -> Markup {
+fn site(name: &str, report: &Value, now: Timestamp) -> Markup {
+    let has_claims = sites::claims_in(name, report).next().is_some();
     let loss = items(report, "/sites").find(|site| site["site"] == name);
     let (state, cost) = match loss {
-        Some(site) if site["loss"] == "None" => (State::Good, sites::cost(site)),
-        Some(site) if site["loss"] == "Availability" => (State::Warning, sites::cost(site)),
-        Some(site) => (State::Bad, sites::cost(site)),
+        Some(site) if site["loss"] == "None" && !has_claims => {
+            (State::Good, sites::cost(site, report))
+        }
+        Some(site) if site["loss"] == "None" || site["loss"] == "Availability" => {
+            (State::Warning, sites::cost(site, report))
+        }
+        Some(site) => (State::Bad, sites::cost(site, report)),
+        None if report["leader"].is_string() => (State::Warning, "its claims lose data".into()),
         None => (State::Unknown, "unknown without a leader".into()),
     };
 
     html! {
         section.card.site {
-            h2 { (name) }
+            h2 { @if name.is_empty() { "No site" } @else { (name) } }
             ul.rows {
                 @for member in items(report, "/members").filter(|member| member["site"] == name) {
                     li.line {
@@ -100,7 +128,12 @@ fn site(name: &str, report: &Value) -> Markup {
                     }
                 }
             }
-            div.footnote { p.muted { "If this site is lost now" } p { (state.badge(&cost)) } }
+            div.footnote {
+                p.muted { "If this site is lost now" } p { (state.badge(&cost)) }
+                @for claim in sites::claims_in(name, report) {
+                    p { code { (text(claim, "/claim")) } " loses " (copies::loss(claim, now)) }
+                }
+            }
         }
     }
 }

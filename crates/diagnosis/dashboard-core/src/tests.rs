@@ -179,6 +179,33 @@ fn server_without_a_group_is_not_reported_as_leaderless() {
 }
 
 #[test]
+fn site_shows_its_claims_with_the_age_of_their_copies() {
+    let report = json!({"leader": "a", "members": [{"site": "near", "name": "a"}],
+        "sites": [{"site": "near", "loss": "None"}]});
+    let node = |name, site| {
+        json!({"metadata": {"name": name,
+            "labels": {"kubernetes.io/hostname": name, "knarr.io/site": site}}})
+    };
+    let state =
+        json!({"volume": "v", "standby": {"node": "b", "copiedAt": "1970-01-01T00:00:00Z"}});
+    let host = json!({"matchExpressions": [{"values": ["a"]}]});
+    let volume = json!({"status": {"phase": "Bound"},
+        "metadata": {"name": "v",
+            "annotations": {"local-path.knarr.io/ownership": format!("{state}")}},
+        "spec": {"local": {"path": "/v"}, "claimRef": {"namespace": "shop", "name": "db"},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [host]}}}});
+
+    let server = Server::default()
+        .with("/sites", Answer::Found(report))
+        .with("/nodes", Answer::Found(json!({"items": [node("a", "near"), node("b", "far")]})))
+        .with("/persistentvolumes", Answer::Found(json!({"items": [volume]})));
+    assert_in_order(
+        &server.part("sites", "/sites"),
+        &["1 claim loses data", "shop/db", " ago); site far has a copy"],
+    );
+}
+
+#[test]
 fn warnings_count_objects_and_not_events() {
     let event = |n: usize| {
         let about = json!({"apiVersion": "v1", "kind": "Pod", "name": format!("db-{}", n % 3)});

@@ -25,6 +25,7 @@ mod code;
 mod conditions;
 mod connection;
 mod container;
+pub mod copies;
 mod credentials;
 mod deletion;
 mod demand;
@@ -288,6 +289,7 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
 
     let recent = edits::before_moment(target, cluster);
     unchecked.extend(recent.unchecked);
+    let finding = finding.because(copies::note(&target.resource, &object, cluster));
     Ok(Finding { unchecked, is_healthy: true, ..finding }.because(announced).because(recent.causes))
 }
 

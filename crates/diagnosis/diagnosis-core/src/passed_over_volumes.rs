@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use knarr_api_core::encoded;
 use knarr_pod_api_core::kept_volumes::{KEPT_UNTIL, RECORDS, first_created, is_kept};
 use knarr_pod_api_core::storage::volume_claim;
+use knarr_pod_api_core::volume_transfers::COPY_OF;
 use knarr_views_core::PersistentVolumePhase;
 
 use crate::volumes::VOLUMES;
@@ -44,6 +45,7 @@ pub(crate) fn of_claim(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding
     let predecessors = volumes.iter().chain(&records).filter(|volume| {
         let holder = volume.as_volume().spec().claim_ref();
         is_kept(volume.tree)
+            && volume.metadata().annotation(COPY_OF).is_none()
             && (holder.namespace(), holder.name()) == (claim.namespace(), claim.name())
             && created(volume) < created(bound)
     });

@@ -10,9 +10,9 @@ use knarr_views_core::{ConditionStatus, Event, PodPhase, RestartPolicy};
 use crate::container::{self, Container};
 use crate::object::non_empty;
 use crate::{
-    Code, Finding, NODES, Object, Reference, SERVICE_ACCOUNTS, Snapshot, conditions, dependencies,
-    events, facts, inspection, intent, logs, network_policy, passed_over_volumes, quantities, rbac,
-    references, rollouts, scheduling, volumes,
+    Code, Finding, NODES, Object, Reference, SERVICE_ACCOUNTS, Snapshot, conditions, copies,
+    dependencies, events, facts, inspection, intent, logs, network_policy, passed_over_volumes,
+    quantities, rbac, references, rollouts, scheduling, volumes,
 };
 
 /// The reasons of Events about the steps before a container is created.
@@ -55,7 +55,10 @@ fn problem(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         _ if spec.node_name().is_empty() => scheduling::explain(pod, cluster),
         _ if is_ready(pod) => return impaired(pod, cluster),
         _ => match unreachable_node(pod, cluster) {
-            Some(node) => pod.finding(Code::PodNotReady, "is not Ready").because([node]),
+            Some(node) => pod
+                .finding(Code::PodNotReady, "is not Ready")
+                .because([node])
+                .because(copies::of_stranded_pod(pod, cluster)),
             None => {
                 let finding = pod.finding(Code::PodNotReady, "is not Ready");
                 rollouts::unready(pod, finding.because(on_node(pod, cluster)), cluster)

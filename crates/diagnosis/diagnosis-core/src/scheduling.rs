@@ -15,8 +15,8 @@ use crate::finding::{abbreviated_list, quoted};
 use crate::object::{containers, metadata, pairs};
 use crate::references::near_miss;
 use crate::{
-    Answer, Code, Finding, NODES, Object, PODS, Snapshot, devices, labels, pod, ports, quantities,
-    rollouts, text, volumes,
+    Answer, Code, Finding, NODES, Object, PODS, Snapshot, copies, devices, labels, pod, ports,
+    quantities, rollouts, text, volumes,
 };
 
 /// The prefix of the taints that stand for the conditions of a node.
@@ -150,10 +150,16 @@ fn grouped(
     let hints = details.map(|detail| Finding { code: Code::Hint, ..detail });
 
     let mut finding = finding.because(causes).because(hints);
-    for objection in objections.iter() {
-        finding = finding.remedy(remedy(pod, objection, node));
+    let is_kept_off_by_volumes =
+        |it: &[Objection]| matches!(it, [Objection::Rejection { plugin: "VolumeBinding", .. }]);
+    let target = groups.iter().find(|(objections, _)| is_kept_off_by_volumes(objections));
+    let moving = target.and_then(|(_, nodes)| copies::move_remedy(pod, nodes[0], cluster));
+    if moving.is_none() || !is_kept_off_by_volumes(objections) {
+        for objection in objections.iter() {
+            finding = finding.remedy(remedy(pod, objection, node));
+        }
     }
-    finding
+    moving.into_iter().fold(finding, Finding::remedy)
 }
 
 /// The names of the nodes with each list of objections. The fewest objections come first: those

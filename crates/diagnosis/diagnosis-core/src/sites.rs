@@ -6,10 +6,14 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use jiff::Timestamp;
+use knarr_api_core::json::items;
 use knarr_json_core::Value;
 
+use crate::copies;
+
 /// Renders the JSON report as the tables of `knarr sites`.
-pub fn text(tree: &Value) -> String {
+pub fn text(tree: &Value, now: Timestamp) -> String {
     let field = |tree: &Value, name: &str| tree[name].as_str().unwrap_or_default().to_owned();
     let list = |name: &str| tree[name].as_array().cloned().unwrap_or_default();
 
@@ -22,9 +26,36 @@ pub fn text(tree: &Value) -> String {
         return format!("{members}\n{}", notes(tree));
     }
 
-    let sites = list("sites").into_iter().map(|site| [field(&site, "site"), cost(&site)]);
+    let sites = list("sites").into_iter().map(|site| [field(&site, "site"), cost(&site, tree)]);
     let sites = table(["SITE", "IMPACT IF LOST NOW"], sites);
-    format!("{members}\n{sites}\n{}", notes(tree))
+    format!("{members}\n{sites}\n{}{}", claims_table(tree, now), notes(tree))
+}
+
+/// The claims that each site's loss would cost, if there are any.
+fn claims_table(tree: &Value, now: Timestamp) -> String {
+    if let Some(why) = tree["claimsError"].as_str() {
+        return format!("WARNING: failed to check which claims a site's loss would cost: {why}\n");
+    }
+
+    let row = |claim: &Value| {
+        let site = claim["site"].as_str().filter(|site| !site.is_empty()).unwrap_or("(none)");
+        [
+            site.to_owned(),
+            claim["claim"].as_str().unwrap_or_default().to_owned(),
+            copies::loss(claim, now),
+        ]
+    };
+    match items(tree, "/claims").next() {
+        Some(_) => {
+            table(["SITE", "CLAIM", "LOST WITH THE SITE"], items(tree, "/claims").map(row)) + "\n"
+        }
+        None => String::new(),
+    }
+}
+
+/// The report's claims whose volumes are in a site.
+pub fn claims_in<'a>(site: &'a str, report: &'a Value) -> impl Iterator<Item = &'a Value> {
+    items(report, "/claims").filter(move |claim| claim["site"] == site)
 }
 
 /// The peer URLs of one of the `members`, separated by commas. An earlier release reports none.
@@ -168,10 +199,19 @@ pub fn state(member: &Value) -> String {
 }
 
 /// The impact of losing one of the `sites`.
-pub fn cost(site: &Value) -> String {
+pub fn cost(site: &Value, report: &Value) -> String {
+    // The volume of a Node without a site may be anywhere.
+    let is_unknown = report["claimsError"].is_string() || claims_in("", report).next().is_some();
+    let data = match claims_in(site["site"].as_str().unwrap_or_default(), report).count() {
+        0 if is_unknown => "the store loses no data".to_owned(),
+        0 => "no data loss".to_owned(),
+        1 => "1 claim loses data".to_owned(),
+        count => format!("{count} claims lose data"),
+    };
+
     match site["loss"].as_str() {
-        Some("None") => "no data loss; writes continue".to_owned(),
-        Some("Availability") => "no data loss; writes stop until it returns".into(),
+        Some("None") => format!("{data}; writes continue"),
+        Some("Availability") => format!("{data}; writes stop until it returns"),
         _ if site["after"] == 0 => {
             "writes stop; its disk has the only copy, so keep backups".to_owned()
         }
@@ -189,7 +229,10 @@ fn duration(millis: u64) -> String {
 }
 
 /// Renders rows as aligned columns.
-fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+pub(crate) fn table<const N: usize>(
+    head: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
     let rows: Vec<[String; N]> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
     let width =
         |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);

@@ -21,8 +21,8 @@ use crate::finding::abbreviated_list;
 use crate::object::non_empty;
 use crate::references::{dangling, missing};
 use crate::{
-    Answer, CLAIMS, Code, Finding, NODES, Object, PODS, Reference, Snapshot, conditions, events,
-    labels, logs, passed_over_volumes, quantities,
+    Answer, CLAIMS, Code, Finding, NODES, Object, PODS, Reference, Snapshot, conditions, copies,
+    events, labels, logs, passed_over_volumes, quantities,
 };
 
 const CLASSES: Resource = Resource::new("storage.k8s.io/v1", "storageclasses");
@@ -40,8 +40,9 @@ pub(crate) fn claim(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
 
     match claim.as_claim().status().phase() {
         PersistentVolumeClaimPhase::Bound => {
+            let bound = cluster.find(VOLUMES, "", name);
             let volume_problem =
-                cluster.find(VOLUMES, "", name).and_then(|it| volume(&it, cluster));
+                bound.and_then(|it| volume(&it, cluster).or_else(|| copies::lag(&it, cluster)));
             let finding = claim
                 .finding(Code::ClaimImpaired, "is bound, but has problems")
                 .because(quantity_typos);
@@ -329,7 +330,8 @@ pub(crate) fn volume(volume: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     let finding =
         volume.finding(Code::NotReady, "is not usable").because(phase_problem).because(driver);
     let finding = finding.because(passed_over_volumes::of_volume(volume, cluster));
-    finding.because(no_node(volume, cluster)).if_caused()
+    let unavailable = copies::obstacle(volume, cluster).or_else(|| no_node(volume, cluster));
+    finding.because(unavailable).if_caused()
 }
 
 fn release(volume: &Object<'_>) -> String {

@@ -322,6 +322,7 @@ pub(crate) struct Node {
     /// Notified when another machine has the Node, and the API server refuses this one.
     pub(crate) replaced: tokio::sync::Notify,
     pub(crate) volume_jobs: crate::local_volumes::Jobs,
+    pub(crate) volume_transfers: Arc<crate::local_volumes::Transfers>,
     pub(crate) dra: Dra,
     /// Devices of plugins.
     pub(crate) devices: Devices,
@@ -514,6 +515,7 @@ pub(crate) async fn open_node(
         csi: Csi::new(&config.pods_dir),
         single_pod_volumes: SinglePodVolumes::new(&config.pods_dir),
         volume_jobs: Default::default(),
+        volume_transfers: Arc::default(),
         dra: Dra::new(&config.pods_dir),
         devices: Devices::open(&config).map_err(AgentError::State)?,
         client: informers.client().clone(),

@@ -9,10 +9,13 @@ mod jobs;
 mod kept;
 mod removal;
 mod requests;
+mod transfers;
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_csi_core::volume_size;
 use knarr_json_core::{Value, json};
@@ -20,7 +23,9 @@ use knarr_kubelet_core::eviction::DiskUse;
 use knarr_kubelet_core::kept_volumes::NODE_LOW_ON_SPACE;
 use knarr_kubelet_core::volumes::Content;
 use knarr_mount::quota;
+use knarr_pod_api_core::local_volumes::{is_local_path, is_volume_name};
 use knarr_pod_api_core::storage::{LOCAL_VOLUMES_AVAILABLE, LOCAL_VOLUMES_DIR};
+use knarr_pod_api_core::volume_transfers::Ownership;
 use knarr_views_core::PersistentVolume;
 use rustix::fs::statvfs;
 use tokio::time::Instant;
@@ -31,6 +36,8 @@ use self::directories::VolumeDirs;
 pub(crate) use self::jobs::Jobs;
 pub use self::kept::{kept_volume_dirs, remove_kept_volumes};
 pub(crate) use self::requests::{serve, serves};
+pub(crate) use self::transfers::Transfers;
+pub use self::transfers::successor as volume_successor;
 use crate::agent::{Node, NodeConfig, blocking};
 use crate::csi;
 
@@ -82,6 +89,7 @@ async fn clean_up_and_expand(node: &Node) {
         tokio::time::sleep(csi::GROWTH).await;
         let volumes = dirs(&node.config);
         node.volume_jobs.remove_abandoned(volumes.clone(), Instant::now()).await;
+        node.volume_transfers.remove_abandoned(Instant::now());
 
         let limited = blocking(move || limited(&volumes)).await;
         for (name, folder) in limited {
@@ -112,4 +120,30 @@ pub(crate) fn adopt(config: &NodeConfig, contents: &[(String, Content)]) {
             warn!(path, %error, "failed to link a volume in the node's volume directory");
         }
     }
+}
+
+/// The state of the provisioned volumes among these PersistentVolumes. One that cannot be parsed
+/// lifts no fence.
+pub(crate) fn ownerships<'a>(volumes: impl Iterator<Item = &'a Value>) -> Vec<Ownership> {
+    let state = |volume: &Value| {
+        let name = PersistentVolume(volume).metadata().name();
+        let unknown = |_| Ownership { volume: name.to_owned(), ..Ownership::default() };
+        (is_local_path(PersistentVolume(volume)) && is_volume_name(name))
+            .then(|| Ownership::of(volume).unwrap_or_else(unknown))
+    };
+    volumes.filter_map(state).collect()
+}
+
+/// Checks that this node may mount volumes, and returns the message of a FailedMount Event if not.
+pub(crate) fn check_owner(config: &NodeConfig, volumes: &[Ownership]) -> Result<(), String> {
+    volumes.iter().try_for_each(|state| {
+        transfers::check_mount(&dirs(config), state).map_err(|error| {
+            format!("MountVolume.SetUp failed for volume {:?} : {error}", state.volume)
+        })
+    })
+}
+
+/// The time of each standby copy on this node; `None` until its first transfer is complete.
+pub(crate) fn standby_times(config: &NodeConfig) -> io::Result<Vec<(String, Option<Timestamp>)>> {
+    transfers::standby_times(&dirs(config))
 }

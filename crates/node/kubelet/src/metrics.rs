@@ -35,7 +35,20 @@ pub(crate) fn page(node: &Node, pods: &[LocalPod], stats: &NodeStats) -> String 
 
     write_pod_counts(&mut page, pods);
     write_volume_counts(&mut page, node, pods);
+    write_standby_ages(&mut page, node);
     component_page(stats::kubelet(stats) + &page.into_text(), kubelet::ALL)
+}
+
+fn write_standby_ages(page: &mut Page, node: &Node) {
+    let copies = crate::local_volumes::standby_times(&node.config);
+    let copies =
+        copies.inspect_err(|error| tracing::warn!(%error, "failed to read the standby copies"));
+    for (volume, copied_at) in copies.unwrap_or_default() {
+        let age = copied_at.map_or("+Inf".to_owned(), |time| {
+            now().duration_since(time).as_secs().max(0).to_string()
+        });
+        page.sample(kubelet::knarr_volume_standby_age_seconds, &[&volume], age);
+    }
 }
 
 fn write_pod_counts(page: &mut Page, pods: &[LocalPod]) {

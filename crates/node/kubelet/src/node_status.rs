@@ -23,6 +23,7 @@ use knarr_kubelet_core::registration::unapplied_labels;
 use knarr_kubelet_core::{PodEvent, field_path};
 use knarr_mount::UserNamespace;
 use knarr_node_identity::{claim_name, is_name_taken};
+use knarr_pod_api_core::volume_transfers::SITE_LABEL;
 use knarr_reconcile_core::{Change, Event, EventKind, EventSource};
 use knarr_typed_core::Pod;
 use tokio::io::AsyncReadExt;
@@ -203,6 +204,7 @@ pub(crate) async fn register(node: &Arc<Node>) -> Result<bool, ClientError> {
     };
 
     let labels = node.config.labels.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    let labels = labels.filter(|(key, _)| *key != SITE_LABEL);
     if let Some(warning) = unapplied_labels(knarr_views_core::Node(&live), labels) {
         warn!("{warning}");
     }
@@ -293,7 +295,11 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
         status["addresses"] = addresses.into();
     }
 
-    let patch = json!({"metadata": {"annotations": annotations}, "status": status});
+    let mut patch = json!({"metadata": {"annotations": annotations}, "status": status});
+    // Unlike the other labels, the site is also set on a Node that exists.
+    if let Some((_, site)) = config.labels.iter().rfind(|(key, _)| key == SITE_LABEL) {
+        patch["metadata"]["labels"][SITE_LABEL] = site.as_str().into();
+    }
     node.client.patch(NODES, &own_key(node), "status", PatchType::Strategic, &patch).await
 }
 

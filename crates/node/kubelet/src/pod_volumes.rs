@@ -27,6 +27,7 @@ use knarr_kubelet_core::volumes::{
 use knarr_kubelet_core::{
     DriverMounts, FailureReason, OrFail, Rejection, StepError, node_mounts, used_volumes,
 };
+use knarr_pod_api_core::local_volumes::is_local_path;
 use knarr_typed_core::{Container, Pod};
 use knarr_views_core::{PersistentVolume, PersistentVolumeClaim};
 use tokio::sync::watch;
@@ -37,7 +38,9 @@ use crate::csi::{self, PodMounts};
 use crate::dra::PodClaims;
 use crate::log_tails::LogTails;
 use crate::secret_configmap_manager::{CachedObject, request_token, seed};
-use crate::{NODES, files, node_status, now, single_pod_volumes as single_pod, volume_dirs};
+use crate::{
+    NODES, files, local_volumes, node_status, now, single_pod_volumes as single_pod, volume_dirs,
+};
 
 const CLAIMS: Resource = Resource::new("v1", "persistentvolumeclaims");
 const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
@@ -230,6 +233,10 @@ impl PodVolumes {
         mounted: &BTreeSet<String>,
     ) -> Result<(), StepError> {
         let is_ready = self.set_up(node, pod, mounted).await.map_err(|mut errors| {
+            // A local volume may change its owner before the next attempt.
+            if !self.was_prepared() {
+                self.sources.volumes.retain(|_, volume| !is_local_path(PersistentVolume(volume)));
+            }
             // The last error is recorded as the step's failure.
             let last = errors.pop().unwrap_or_default();
             errors.iter().for_each(|why| node_status::event(node, pod, true, "FailedMount", why));
@@ -268,22 +275,9 @@ impl PodVolumes {
             }
         }
 
-        self.read_only.clear();
-        for (name, content) in &mut contents {
-            if !self.was_prepared() {
-                for warning in
-                    node_mounts::hidden_mount_warnings(name, content, &node.config.mounts)
-                {
-                    node_status::event(node, pod, true, "NodeMountHidden", &warning);
-                }
-            }
-            let is_read_only = matches!(content, Content::Local { change: GroupChange::Never, .. });
-            if node_mounts::translate(content, &node.config.mounts) || is_read_only {
-                self.read_only.push(name.clone());
-            }
-            if new_volumes.contains(name) {
-                errors.extend(check_local_path(name, content).await.err());
-            }
+        self.read_only = self.translate_host_paths(node, pod, &mut contents);
+        for (name, content) in contents.iter().filter(|(name, _)| new_volumes.contains(name)) {
+            errors.extend(check_local_path(name, content).await.err());
         }
 
         let paths = node.paths(pod);
@@ -300,14 +294,20 @@ impl PodVolumes {
         }
 
         let dirs = directories(pod, &self.sources);
+        let owned = local_volumes::ownerships(self.sources.volumes.values());
         let began = std::time::Instant::now();
         let prepared = blocking(move || {
+            let check_owner =
+                || local_volumes::check_owner(&shared_node.config, &owned).map_err(|why| vec![why]);
+            check_owner()?;
             shared_node
                 .single_pod_volumes
                 .acquire(Path::new(&paths.pod), &single_pod)
                 .map_err(|error| vec![error.message])?;
             let host_paths = files::prepare_pod(&paths, dirs, &contents, group)?;
-            crate::local_volumes::adopt(&shared_node.config, &contents);
+            // A move that has begun meanwhile may not have seen the mounts.
+            check_owner()?;
+            local_volumes::adopt(&shared_node.config, &contents);
 
             match volume_dirs::link_local_devices(Path::new(&paths.pod), &devices) {
                 Ok(()) => Ok(host_paths),
@@ -324,6 +324,30 @@ impl PodVolumes {
         }
 
         Ok(self.start_drivers(node, pod).await)
+    }
+
+    /// Applies the node's `--mount` flags, and returns the volumes that are read-only.
+    fn translate_host_paths(
+        &self,
+        node: &Node,
+        pod: &Pod,
+        contents: &mut [(String, Content)],
+    ) -> Vec<String> {
+        let mut read_only = Vec::new();
+        for (name, content) in contents {
+            if !self.was_prepared() {
+                for warning in
+                    node_mounts::hidden_mount_warnings(name, content, &node.config.mounts)
+                {
+                    node_status::event(node, pod, true, "NodeMountHidden", &warning);
+                }
+            }
+            let is_read_only = matches!(content, Content::Local { change: GroupChange::Never, .. });
+            if node_mounts::translate(content, &node.config.mounts) || is_read_only {
+                read_only.push(name.clone());
+            }
+        }
+        read_only
     }
 
     /// Starts preparing the Pod's DRA claims and mounting its CSI volumes, unless that has begun.

@@ -5,6 +5,7 @@
 
 pub mod effect;
 mod kept_volumes;
+mod owners;
 mod removed_pods;
 
 use std::sync::{Arc, OnceLock, Weak};
@@ -97,7 +98,7 @@ struct Objects;
 
 impl RevertPolicy for Objects {
     fn stays(&self, key: &[u8]) -> bool {
-        LIVE_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+        LIVE_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) || owners::is_former_copy(key)
     }
 
     fn is_same(&self, now: &[u8], then: &[u8]) -> bool {
@@ -227,6 +228,7 @@ impl Rollback<'_> {
 
             let mut txns = removed_pods::annotate(&revert.txns, &now, max_bytes);
             txns.extend(revert.txns);
+            owners::keep(&mut txns, &now);
             kept_volumes::renew(&mut txns, jiff::Timestamp::now());
 
             // It comes last, because the servers restart when it changes.

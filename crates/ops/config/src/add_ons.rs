@@ -56,7 +56,11 @@ impl AddOnFlags {
         let names = self.disabled().into_iter().flat_map(|add_on| match add_on {
             AddOn::LoadBalancer => &["service-lb-controller"][..],
             AddOn::Helm => &["helm-controller"],
-            AddOn::LocalStorage => &["local-path-provisioner", "local-snapshot-controller"],
+            AddOn::LocalStorage => &[
+                "local-path-provisioner",
+                "local-snapshot-controller",
+                "local-volume-transfer-controller",
+            ],
             AddOn::NetworkPolicy => {
                 &["network-policy-controller", "cluster-network-policy-controller"]
             }

@@ -80,8 +80,8 @@ pub struct UpFlags {
     pub registry: RegistryFlags,
     /// Set a flag for one node, as NUMBER:FLAG=VALUE. May be repeated.
     ///
-    /// FLAG is node-labels, register-with-taints or mount, and adds to that flag's values. Nodes
-    /// are numbered from 1.
+    /// FLAG is node-labels, register-with-taints or mount, and adds to that flag's values; or site.
+    /// Nodes are numbered from 1.
     #[arg(long, value_name = "SETTING", value_parser = PerNode::parse)]
     pub(crate) per_node: Vec<PerNode>,
     /// Give a single node a private address on a local bridge, instead of the host's address.

@@ -34,9 +34,14 @@ impl PerNode {
         let number = number.parse().ok().filter(|number| *number > 0).ok_or(form)?;
         let value = match setting.split_once('=').ok_or(form)? {
             ("node-labels", value) => Value::Label(Label::parse(value)?),
+            ("site", value) => Value::Label(Label::site(value)?),
             ("register-with-taints", value) => Value::Taint(parse_taint(value)?),
             ("mount", value) => Value::Mount(value.parse()?),
-            _ => return Err("expected the flag node-labels, register-with-taints or mount".into()),
+            _ => {
+                return Err(
+                    "expected the flag node-labels, register-with-taints, site or mount".into()
+                );
+            }
         };
         Ok(Self { number, value })
     }
@@ -46,6 +51,7 @@ impl UpFlags {
     /// The flags of the `number`th node, counted from 1.
     pub fn node_flags(&self, number: u16) -> NodeFlags {
         let mut node = self.node.clone();
+        node.node_labels.splice(..0, self.site_label());
         for setting in self.per_node.iter().filter(|setting| setting.number == number) {
             match setting.value.clone() {
                 Value::Label(label) => node.node_labels.push(label),
@@ -54,6 +60,15 @@ impl UpFlags {
             }
         }
         node
+    }
+
+    /// The label with the server's site. The sites of `--servers` are made up, and get none.
+    fn site_label(&self) -> Option<Label> {
+        let recorded = || std::fs::read_to_string(self.server.data_dir.join("site")).ok();
+        let given = Some(self.server.backend.group.site.clone()).filter(|site| !site.is_empty());
+        let site = given.or_else(recorded).filter(|_| self.servers == 1)?;
+        let warn = |why: &String| tracing::warn!("the Node gets no label for --site: {why}");
+        Label::site(&site).inspect_err(warn).ok()
     }
 
     /// The host paths of all nodes' mounts.

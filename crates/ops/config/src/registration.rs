@@ -3,6 +3,7 @@
 use knarr_api_core::names::{label_value, qualified_name};
 use knarr_json_core::{Value, json};
 use knarr_pod_api_core::taint::Taint;
+use knarr_pod_api_core::volume_transfers::SITE_LABEL;
 use knarr_process::fatal::Fatal;
 
 /// A label, `KEY=VALUE`.
@@ -10,6 +11,11 @@ use knarr_process::fatal::Fatal;
 pub struct Label(pub String, pub String);
 
 impl Label {
+    /// The label with a node's site.
+    pub fn site(name: &str) -> Result<Self, String> {
+        Self::parse(&format!("{SITE_LABEL}={name}"))
+    }
+
     /// Applies the kubelet's rules, so that NodeRestriction does not reject the node later.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (key, value) = text.split_once('=').unwrap_or((text, ""));

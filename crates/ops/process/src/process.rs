@@ -160,6 +160,15 @@ pub fn run<F: Future<Output = Result<(), Fatal>>>(
     run_with_exec(boxed(role), &[SIGINT, SIGTERM], &|_| Ok(()), exec_again)
 }
 
+/// Runs a command that has nothing to clean up, so SIGINT and SIGTERM end it at once.
+pub fn run_interruptible(command: impl Future<Output = Result<(), Fatal>>) -> Result<(), Fatal> {
+    let command: RoleFuture<'_> = Box::pin(command);
+    let runtime = build_runtime()?;
+    let result = runtime.block_on(command);
+    runtime.shutdown_background();
+    result
+}
+
 /// A role without its type, so that the code that runs it is compiled once and not per command.
 type Role<'a> = Box<dyn FnOnce(ShutdownSignal) -> RoleFuture<'a> + 'a>;
 type RoleFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Fatal>> + 'a>>;

@@ -1,6 +1,6 @@
 //! Questions about Pods, their controllers and their Nodes.
 
-use crate::{ConditionStatus, Container, Pod, PodPhase, PodSpec};
+use crate::{ConditionStatus, Container, Node, Pod, PodPhase, PodSpec};
 
 impl Pod<'_> {
     /// Whether its phase is final.
@@ -8,6 +8,14 @@ impl Pod<'_> {
         matches!(self.status().phase(), PodPhase::Succeeded | PodPhase::Failed)
     }
 
+    /// Whether its `Ready` condition is true.
+    pub fn is_ready(self) -> bool {
+        let ready = self.status().conditions().find(|condition| condition.type_() == "Ready");
+        ready.is_some_and(|condition| condition.status() == ConditionStatus::True)
+    }
+}
+
+impl Node<'_> {
     /// Whether its `Ready` condition is true.
     pub fn is_ready(self) -> bool {
         let ready = self.status().conditions().find(|condition| condition.type_() == "Ready");

@@ -15,6 +15,7 @@ use knarr_pod_api_core::kept_volumes::{
     FINALIZER, KEEP_DELETED, KEPT_SINCE, KEPT_UNTIL, NODE_GIVE_UP, NODE_KEPT, RECORDS, RENEWED,
     annotated_time, is_kept, listed, resource_of, to_record,
 };
+use knarr_pod_api_core::volume_transfers::{COPY_OF, DEMOTION, DIVERGED};
 use knarr_reconcile_core::{
     CachedObject, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Write,
 };
@@ -78,6 +79,7 @@ pub(super) fn earlier_volume_warning(cache: &InformerCache, claim: &CachedObject
     let is_earlier = |volume: &&CachedObject| {
         let earlier = |field| volume.field(&["spec", "claimRef", field]);
         volume.meta.has_finalizer(FINALIZER)
+            && annotation(volume, COPY_OF).is_empty()
             && earlier("name") == name.as_str()
             && earlier("namespace") == namespace.as_str()
     };
@@ -110,6 +112,12 @@ pub(super) fn begin(cache: &InformerCache, volume: &CachedObject, ctx: &Ctx<'_>)
     keep(volume, to_record(&volume.tree()), |tree| Write::create(RECORDS, "", tree), ctx)
 }
 
+/// The end of a retention that begins now.
+pub(crate) fn kept_until(ctx: &Ctx<'_>) -> String {
+    let retention = ctx.config.kept_volume_retention.unwrap_or(DEFAULT_RETENTION);
+    format!("{:.0}", ctx.now.checked_add(retention).unwrap_or(Timestamp::MAX))
+}
+
 /// Writes `tree` with a retention that begins now; `None` if the retention is zero.
 fn keep(
     volume: &CachedObject,
@@ -122,7 +130,7 @@ fn keep(
         return None;
     }
 
-    let until = format!("{:.0}", ctx.now.checked_add(retention).unwrap_or(Timestamp::MAX));
+    let until = kept_until(ctx);
     let message = format!("Keeping the data until {until}; `knarr volumes purge` erases it");
     tree["metadata"]["annotations"][KEPT_SINCE] = ctx.now.to_string().into();
     tree["metadata"]["annotations"][KEPT_UNTIL] = until.into();
@@ -133,6 +141,10 @@ fn keep(
 
 /// Purges a kept volume when its time is over.
 pub(super) fn expire(volume: &CachedObject, ctx: &Ctx<'_>) -> Plan {
+    if is_diverged(volume) {
+        return Plan::none();
+    }
+
     let now = ctx.now;
     let mut tree = volume.tree();
     let update = |tree| Write::put_exact(resource_of(&tree), volume, "", tree);
@@ -167,6 +179,11 @@ pub(super) fn expire(volume: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     Plan::writes([purge(volume)].into())
 }
 
+/// Whether a volume is purged only on request.
+fn is_diverged(volume: &CachedObject) -> bool {
+    !annotation(volume, DIVERGED).is_empty()
+}
+
 /// Fails if the volume has been handed back or restored since it was cached.
 fn purge(volume: &CachedObject) -> Write {
     Write::delete(resource_of(&volume.tree()), volume).if_unchanged(volume)
@@ -179,7 +196,11 @@ pub(super) fn reconcile_node(cache: &InformerCache, node: &CachedObject, now: Ti
     }
 
     let host = hostname(node);
-    let mut volumes: Vec<_> = kept_on(cache, host).map(|volume| (volume, volume.tree())).collect();
+    // A former copy has no directory of its name until its node has set it aside.
+    let may_go =
+        |volume: &&CachedObject| !is_diverged(volume) && annotation(volume, DEMOTION).is_empty();
+    let mut volumes: Vec<_> =
+        kept_on(cache, host).filter(may_go).map(|volume| (volume, volume.tree())).collect();
     volumes.sort_by_cached_key(|(_, tree)| annotated_time(tree, KEPT_SINCE));
     volumes.truncate(MAX_LISTED);
 

@@ -7,10 +7,11 @@ use knarr_api_core::ObjectKey;
 use knarr_json_core::Value;
 use knarr_pod_api_core::kept_volumes::{FINALIZER, RECORDS, is_being_purged, to_volume};
 use knarr_pod_api_core::local_volumes::is_released;
+use knarr_pod_api_core::volume_transfers::{DEMOTION, Ownership};
 use knarr_reconcile_core::{Ask, CachedObject, Ctx, InformerCache, Plan, Write};
 use knarr_views_core as api;
 
-use super::{VOLUMES, is_ours, removal};
+use super::{NODES, VOLUMES, annotation, host_of, hostname, is_ours, removal};
 use crate::csi::without_finalizer;
 use crate::persistent_volume::is_still_released;
 
@@ -30,11 +31,24 @@ pub(super) fn reconcile(cache: &InformerCache, name: &ObjectKey, ctx: &Ctx<'_>) 
     }
 
     match (volume, cache.get(RECORDS, name)) {
+        // A move ends first, so that the record names the volume's final node.
+        (Some(volume), _) if is_moving(volume) => Plan::none(),
+        (None, Some(record)) if awaits_demotion(cache, record) => Plan::none(),
         (None, None) => Plan::none(),
         (Some(volume), None) => removal::reconcile(cache, volume, ctx),
         (None, Some(record)) => reconcile_record(cache, record, ctx),
         (Some(volume), Some(record)) => delete_one(cache, volume, record, ctx),
     }
+}
+
+fn is_moving(volume: &CachedObject) -> bool {
+    Ownership::of(&volume.tree()).is_ok_and(|state| state.active_move().is_some())
+}
+
+/// Whether a former owner that still exists has yet to give its directory the record's name.
+fn awaits_demotion(cache: &InformerCache, record: &CachedObject) -> bool {
+    let host = host_of(record);
+    !annotation(record, DEMOTION).is_empty() && cache.all(NODES).any(|node| hostname(node) == host)
 }
 
 fn reconcile_record(cache: &InformerCache, record: &CachedObject, ctx: &Ctx<'_>) -> Plan {

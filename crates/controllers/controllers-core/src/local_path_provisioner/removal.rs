@@ -18,10 +18,11 @@ use knarr_pod_api_core::kept_volumes::{
 };
 use knarr_pod_api_core::local_volumes::{DELETING, is_released, parse_names};
 use knarr_pod_api_core::storage::LOCAL_VOLUMES_RELEASED as RELEASED;
+use knarr_pod_api_core::volume_transfers::{COPY_OF, DEMOTION, Ownership};
 use knarr_reconcile_core::{CachedObject, Ctx, Delta, Index, InformerCache, Key, Plan, Write};
 use knarr_views_core as api;
 
-use super::{NODES, VOLUMES, host_of, hostname, is_ours, keeping};
+use super::{NODES, VOLUMES, annotation, host_of, hostname, is_ours, keeping};
 use crate::csi::without_finalizer;
 use crate::persistent_volume::is_still_released;
 
@@ -95,18 +96,36 @@ fn remove(cache: &InformerCache, volume: &CachedObject, mut tree: Value) -> Plan
         Plan::writes([write].into())
     };
 
-    let host = host_of(volume);
-    // If the node was deleted, nothing can remove the directory, so only the volume is deleted.
-    let Some(node) = cache.all(NODES).find(|node| hostname(node) == host) else { return delete() };
+    // The nodes with copies get the request too, but are not waited for.
+    let (host, name) = (host_of(volume), &volume.key.name);
+    let holders = Ownership::of(&tree).unwrap_or_default().holders;
+    let holders = holders.iter().filter_map(|name| cache.get(NODES, &ObjectKey::new("", &**name)));
+    // A former owner's data still has the volume's name, and may have diverged.
+    let is_former_owner = |node: &CachedObject| {
+        let is_copy = |it: &&CachedObject| {
+            annotation(it, COPY_OF) == *name && !annotation(it, DEMOTION).is_empty()
+        };
+        cache.all(RECORDS).filter(is_copy).any(|copy| host_of(copy) == hostname(node))
+    };
+    let requests = holders
+        .filter(|node| hostname(node) != host && !is_former_owner(node))
+        .flat_map(|node| request(node, name).stages);
+    let requests = || Plan::writes(requests.flatten().collect());
 
-    let name = &volume.key.name;
+    // If the node was deleted, nothing can remove the directory, so only the volume is deleted.
+    let Some(node) = cache.all(NODES).find(|node| hostname(node) == host) else {
+        return requests().then(delete().stages.concat());
+    };
+
     // The removal was requested earlier; the request disappears with the directory.
     if api::PersistentVolume(&tree).metadata().annotations()[DELETING] == "yes" {
         return if is_requested(node, name) { Plan::none() } else { delete() };
     }
 
     tree["metadata"]["annotations"][DELETING] = "yes".into();
-    request(node, name).then([Write::put_exact(resource, volume, "", tree)].into())
+    requests()
+        .then(request(node, name).stages.concat())
+        .then([Write::put_exact(resource, volume, "", tree)].into())
 }
 
 /// Takes back the requests to remove a volume whose data is wanted.

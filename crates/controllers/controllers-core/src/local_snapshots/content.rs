@@ -37,6 +37,8 @@ pub(super) const FAILED: &str = "local-path.knarr.io/failed";
 pub(super) const MAX_PAUSE_MS: &str = "local-path.knarr.io/max-pause-ms";
 /// How long a snapshot waits for those of its Pods' other volumes.
 const GATHER: SignedDuration = SignedDuration::from_secs(5);
+/// Likewise for those that exist, and have no content yet. A busy API server delays that.
+const GATHER_CONTENTS: SignedDuration = SignedDuration::from_secs(60);
 const POLL: Duration = Duration::from_millis(250);
 /// The first delay after a request has failed.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
@@ -138,7 +140,9 @@ impl Sidecar<'_> {
         let snapshots = self.group(volume, &others);
 
         let created = self.content.object.meta.creation_timestamp.unwrap_or_default();
-        if snapshots.len() <= others.len() && self.ctx.now.duration_since(created).abs() < GATHER {
+        let patience = if self.awaits_content(&others) { GATHER_CONTENTS } else { GATHER };
+        if snapshots.len() <= others.len() && self.ctx.now.duration_since(created).abs() < patience
+        {
             return Continue(Plan::none().again_after(POLL));
         }
 
@@ -151,6 +155,16 @@ impl Sidecar<'_> {
             Ok(SnapshotState::Failed(why)) => self.fail(&why),
             Ok(SnapshotState::Pending | SnapshotState::Absent) => Plan::none().again_after(POLL),
             Err(why) => self.report(&why).back_off(FIRST_RETRY),
+        })
+    }
+
+    /// Whether one of these claims has a snapshot that has yet to get its content.
+    fn awaits_content(&self, others: &BTreeMap<String, String>) -> bool {
+        let namespace = &self.content.fields.spec.volume_snapshot_ref.namespace;
+        self.cache.in_namespace(SNAPSHOTS, namespace).map(Snapshot::of).any(|snapshot| {
+            others.values().any(|claim| snapshot.claim_name() == Some(claim))
+                && !snapshot.object.meta.deleting()
+                && snapshot.content(self.cache).is_none()
         })
     }
 

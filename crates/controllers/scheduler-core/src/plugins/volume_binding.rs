@@ -101,6 +101,10 @@ fn check(state: &CycleState<'_>) -> Result<(), Status> {
                 "persistentvolumeclaim {name:?} bound to non-existent persistentvolume {volume:?}"
             )));
         }
+        if state.cache.listers.volumes.get(&*claim.volume).is_some_and(|volume| volume.is_moving) {
+            let why = format!("persistentvolumeclaim {name:?} is being moved to another node");
+            return Err(Status::unresolvable(why));
+        }
         if claim.is_deleting {
             let why = format!("persistentvolumeclaim {name:?} is being deleted");
             return Err(Status::unresolvable(why));

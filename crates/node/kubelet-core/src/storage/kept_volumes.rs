@@ -71,6 +71,12 @@ pub fn reserve(
     }
 }
 
+/// The free bytes below which a disk causes evictions.
+pub fn eviction_reserve(thresholds: &[Threshold], bytes: Observation) -> i64 {
+    let least = deficit(thresholds, Observation { available: 0, ..bytes }, None);
+    least.bytes - bytes.capacity / 100 * MARGIN_PERCENT
+}
+
 /// Whether a [`deficit`] calls for giving up volumes.
 pub fn is_low(deficit: DiskUse) -> bool {
     deficit.bytes > 0 || deficit.inodes > 0

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
-use knarr_copier::{Limits, NoWriters, Pause, Snapshot, copy_tree, snapshot};
+use knarr_copier::{Limits, NoWriters, Pause, Snapshot, Stage, copy_tree, snapshot, update_stages};
 use knarr_cri::RuntimeService;
 use knarr_kubelet_core::eviction::Threshold;
-use knarr_kubelet_core::kept_volumes::reserve;
+use knarr_kubelet_core::kept_volumes::{eviction_reserve, reserve};
 use knarr_kubelet_core::volume_plugins::LOCAL_VOLUMES;
 use knarr_mount::remove_dir_all;
 use knarr_pod_api_core::local_volumes::{CloneSource, CreateVolume, Creation};
@@ -27,7 +27,7 @@ use crate::machine;
 /// No pause is tried if the pass before it has taken this many times the limit.
 const HOPELESS: u32 = 3;
 
-/// What a copy needs of its node.
+/// The context of a copy on this node.
 #[derive(Clone)]
 pub(super) struct Copier {
     pub(super) dirs: VolumeDirs,
@@ -83,12 +83,32 @@ impl Copier {
 
     /// Creates a volume: see [`VolumeDirs::create`].
     pub(super) fn create(&self, request: &CreateVolume, cancel: Arc<AtomicBool>) -> Creation {
-        let limits = Limits { cancel, max_bytes: Some(request.size), ..Limits::default() };
-        self.dirs.create(request, |path| match &request.source {
-            Some(source) => self.clone_into(&request.name, path, source, limits).map_err(|error| {
+        self.dirs.create(request, |path| {
+            let Some(source) = &request.source else { return make_empty_volume(path) };
+            let limits = self.limits_of_claim(path, request.size, cancel)?;
+            self.clone_into(&request.name, path, source, limits).map_err(|error| {
                 io::Error::other(format!("failed to copy {}: {error}", source.name))
-            }),
-            None => make_empty_volume(path),
+            })
+        })
+    }
+
+    /// A claim may use the space of kept volumes, as its Pod could. It must cause no evictions.
+    fn limits_of_claim(
+        &self,
+        dir: &Path,
+        size: u64,
+        cancel: Arc<AtomicBool>,
+    ) -> io::Result<Limits> {
+        // A directory with a quota reports that as its disk.
+        let parent = dir.parent().unwrap_or(dir);
+        let disk = machine::file_system(parent)?;
+        let reserve = eviction_reserve(&self.thresholds, disk.bytes)
+            .saturating_sub(self.dirs.kept_usage(parent).bytes);
+        Ok(Limits {
+            cancel,
+            max_bytes: Some(size),
+            reserved_bytes: reserve.max(0).unsigned_abs(),
+            ..Limits::default()
         })
     }
 
@@ -185,12 +205,20 @@ impl Copier {
         let paths: Vec<_> = trees.iter().map(|it| (&*it.source, &*it.target, &it.limits)).collect();
 
         let taken = snapshot(&paths, |last_pass| self.pause(&volumes, max_pause, last_pass));
-        taken.map_err(|error| match error.kind() {
-            io::ErrorKind::TimedOut => io::Error::other(format!(
-                "the files that its Pods keep changing cannot be copied within a pause of \
-                 {max_pause:?}: raise maxPause in a VolumeSnapshotClass, or use XFS or Btrfs"
-            )),
-            _ => error,
+        taken
+            .map_err(|error| explain_timeout(error, max_pause, "maxPause in a VolumeSnapshotClass"))
+    }
+
+    /// Updates the snapshots from which standby copies are sent, and returns their instant.
+    pub(super) fn update_stages(
+        &self,
+        volumes: &[String],
+        stages: &[Stage],
+        max_pause: Duration,
+    ) -> io::Result<SystemTime> {
+        let taken = update_stages(stages, |last_pass| self.pause(volumes, max_pause, last_pass));
+        taken.map_err(|error| {
+            explain_timeout(error, max_pause, "standbyMaxPause in the StorageClass")
         })
     }
 
@@ -213,6 +241,16 @@ impl Copier {
             )),
             None => Ok(Box::new(NoWriters)),
         }
+    }
+}
+
+fn explain_timeout(error: io::Error, max_pause: Duration, setting: &str) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::TimedOut => io::Error::other(format!(
+            "the files that its Pods keep changing cannot be copied within a pause of \
+             {max_pause:?}: raise {setting}, or use XFS or Btrfs"
+        )),
+        _ => error,
     }
 }
 

@@ -62,7 +62,7 @@ impl VolumeDirs {
         fs::read_link(&entry).map_or(entry, |target| self.0.join(target))
     }
 
-    fn has_entry(&self, name: &str) -> io::Result<bool> {
+    pub(super) fn has_entry(&self, name: &str) -> io::Result<bool> {
         match self.0.join(name).symlink_metadata() {
             Ok(_) => Ok(true),
             Err(error) => absent(error).map(|()| false),
@@ -91,6 +91,33 @@ impl VolumeDirs {
         }
         fs::create_dir_all(&self.0)?;
         symlink(path, self.0.join(name))
+    }
+
+    /// Makes a directory the volume at `path`, on the same disk, durably. Safe to repeat.
+    pub(super) fn move_in(&self, dir: &Path, path: &Path) -> io::Result<()> {
+        if dir.try_exists()? {
+            fs::rename(dir, path)?;
+        }
+        if !path.try_exists()? {
+            return Err(io::Error::other(format!("{dir:?} is missing: mount its disk")));
+        }
+
+        path.parent().map_or(Ok(()), sync)?;
+        self.adopt(path)?;
+        sync(&self.0)
+    }
+
+    /// Gives a volume, which may be absent, another name. Safe to repeat.
+    pub(super) fn rename(&self, name: &str, new_name: &str) -> io::Result<()> {
+        if !self.has_entry(name)? {
+            return Ok(());
+        }
+
+        let path = self.path(name);
+        self.move_in(&path, &path.with_file_name(new_name))?;
+        // The link to a volume on another disk is left.
+        fs::remove_file(self.0.join(name)).or_else(absent)?;
+        sync(&self.0)
     }
 
     /// Creates an empty, incomplete directory for a volume or a snapshot, and returns its path.
@@ -178,7 +205,7 @@ impl VolumeDirs {
     }
 
     /// Checks that `parent` exists, that its disk is mounted, and that it has `size` bytes free.
-    fn check_disk(&self, parent: &Path, size: u64) -> Result<(), String> {
+    pub(super) fn check_disk(&self, parent: &Path, size: u64) -> Result<(), String> {
         let unusable = |error: io::Error| {
             format!("failed to open {parent:?}: {error}; mount its disk, or create the directory")
         };

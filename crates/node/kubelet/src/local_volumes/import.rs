@@ -75,7 +75,8 @@ fn create(node: &Node, mut from: BufReader<BodyReader>) -> io::Result<(Creation,
     }
 
     let creation = copier.dirs.create(&request, |dir| {
-        let mirror = Mirror::open(dir, copier.limits(dir, Arc::default())?)?;
+        let mirror =
+            Mirror::open(dir, copier.limits(dir.parent().unwrap_or(dir), Arc::default())?)?;
         unpack(from, Unpacker::new(mirror, request.name.clone().into()))
     });
     Ok((creation, hold))

@@ -21,7 +21,7 @@ use tracing::{info, warn};
 
 use super::{VOLUMES, dirs};
 use crate::NODES;
-use crate::agent::Node;
+use crate::agent::{Node, blocking};
 use crate::node_status::{node_event, own_key};
 
 /// The interval of attempts while the Node lists a volume.
@@ -109,7 +109,12 @@ async fn lacks_records(node: &Node, error: &ClientError) -> bool {
 
 /// Returns whether the directory is gone.
 async fn remove(node: &Node, name: &str) -> bool {
-    let result = node.volume_jobs.remove(dirs(&node.config), name.to_owned()).await;
+    let (transfers, volume_dirs, volume) =
+        (node.volume_transfers.clone(), dirs(&node.config), name.to_owned());
+    let result = match blocking(move || transfers.forget(&volume_dirs, &volume)).await {
+        Ok(()) => node.volume_jobs.remove(dirs(&node.config), name.to_owned()).await,
+        Err(error) => Err(error),
+    };
 
     match &result {
         Ok(()) => info!(name, "removed a volume"),

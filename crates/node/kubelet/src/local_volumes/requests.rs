@@ -16,12 +16,13 @@ use knarr_pod_api_core::volume_snapshots::{
     LONGEST_PAUSE, MAX_GROUP, NewSnapshot, SNAPSHOT_PATH, SnapshotRequest, SnapshotState,
     is_snapshot_name,
 };
+use knarr_pod_api_core::volume_transfers::requests::{RECEIVE_PATH, TRANSFER_PATH};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::copies::Copier;
 use super::directories::{Origin, VolumeDirs};
-use super::{dirs, export, import};
+use super::{dirs, export, import, transfers};
 use crate::agent::{Node, blocking};
 use crate::serve::{Answer, JSON, answer, typed};
 
@@ -29,16 +30,24 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether [`serve`] answers POSTs to a path.
 pub(crate) fn serves(path: &str) -> bool {
-    [CREATE_PATH, SNAPSHOT_PATH, EXPORT_PATH, IMPORT_PATH].contains(&path)
+    [CREATE_PATH, SNAPSHOT_PATH, EXPORT_PATH, IMPORT_PATH, TRANSFER_PATH, RECEIVE_PATH]
+        .contains(&path)
 }
 
 /// Answers a POST.
 pub(crate) async fn serve(node: &Arc<Node>, request: http::Request<LingeringBody>) -> Answer {
+    if request.uri().path() == RECEIVE_PATH {
+        return transfers::accept(node, request);
+    }
+
     let (head, body) = request.into_parts();
     let answered = async {
         Ok::<_, String>(match head.uri.path() {
             CREATE_PATH => create(node, parse(body).await?).await?,
             SNAPSHOT_PATH => json_answer(&json!(snapshot(node, parse(body).await?).await?)),
+            TRANSFER_PATH => {
+                json_answer(&json!(node.volume_transfers.run(node, parse(body).await?).await?))
+            }
             EXPORT_PATH => export::answer(node, parse(body).await?)?,
             _ => json_answer(&json!(import::receive(node, body).await)),
         })

@@ -85,6 +85,7 @@ impl Effect {
         let restored_directory = restored.and_then(directory);
         if let Some(path) = current.and_then(directory)
             && Some(&path) != restored_directory.as_ref()
+            && !(restored.is_some() && current.is_some_and(super::owners::has_owner_state))
         {
             self.orphans.push(path);
         }

@@ -137,10 +137,13 @@ impl Report {
 
 #[cfg(test)]
 mod tests {
-    use knarr_diagnosis_core::sites::text;
     use knarr_store::group::consensus::Member;
 
     use super::*;
+
+    fn text(tree: &Value) -> String {
+        knarr_diagnosis_core::sites::text(tree, jiff::Timestamp::UNIX_EPOCH)
+    }
 
     fn placed(id: u64, name: &str, site: &str, role: Role) -> SiteMember {
         SiteMember {
@@ -166,6 +169,18 @@ mod tests {
                 .tree(),
         );
         assert!(printed.contains("only copy") && !printed.contains("DATA LOSS"), "{printed}");
+    }
+
+    #[test]
+    fn site_with_a_volume_is_not_said_to_lose_no_data() {
+        let cost = |claims: Value| {
+            knarr_diagnosis_core::sites::cost(&json!({"site": "a", "loss": "None"}), &claims)
+        };
+        assert_eq!(cost(json!({"claims": [{"site": "b"}]})), "no data loss; writes continue");
+        assert_eq!(cost(json!({"claims": [{"site": "a"}]})), "1 claim loses data; writes continue");
+        for unknown in [json!({"claims": [{"site": ""}]}), json!({"claimsError": "timeout"})] {
+            assert_eq!(cost(unknown), "the store loses no data; writes continue");
+        }
     }
 
     #[test]

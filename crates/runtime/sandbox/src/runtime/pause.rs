@@ -103,10 +103,25 @@ impl Inner {
 
 impl Container {
     fn writes_to(&self, volumes: &[String]) -> bool {
-        let writable = self.record.config.mounts.iter().filter(|mount| !mount.readonly);
-        let mut parts = writable.flat_map(|mount| mount.host_path.split('/'));
-        parts.any(|part| volumes.iter().any(|volume| volume == part))
+        let mut writable = self.record.config.mounts.iter().filter(|mount| !mount.readonly);
+        writable.any(|mount| is_in_volume(&mount.host_path, volumes))
     }
+}
+
+/// Whether a path is one of these local volumes, or below one. A tenant names its Pod's volumes and
+/// subPaths, and must not join another's pause by that, so those parts do not count.
+fn is_in_volume(path: &str, volumes: &[String]) -> bool {
+    const VOLUME_NAME_LENGTH: usize = "pvc-".len() + 36;
+    for part in path.split('/') {
+        if volumes.iter().any(|volume| volume == part) {
+            return true;
+        }
+        let is_other_volume = part.starts_with("pvc-") && part.len() >= VOLUME_NAME_LENGTH;
+        if is_other_volume || part.starts_with("kubernetes.io~") {
+            break;
+        }
+    }
+    false
 }
 
 impl State {
@@ -231,5 +246,20 @@ impl Drop for Writers {
         }
         state.paused_volumes.retain(|volume| !self.volumes.contains(volume));
         self.inner.resumed.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tenant_cannot_join_a_pause_by_naming_a_directory() {
+        let [victim, own] = ["a", "b"].map(|digit| format!("pvc-{}", digit.repeat(36)));
+        let check = |path: String| is_in_volume(&path, std::slice::from_ref(&victim));
+
+        assert!(check(format!("/mnt/pvc-disk/{victim}/sub")));
+        assert!(!check(format!("/v/{own}/{victim}")));
+        assert!(!check(format!("/pods/1/volumes/kubernetes.io~empty-dir/{victim}")));
     }
 }
