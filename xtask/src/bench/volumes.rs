@@ -43,6 +43,7 @@ pub(super) fn volumes(site: &Site, count: usize) -> Outcome<Vec<Row>> {
         {
             let disks = mount_disks(site, file_system)?;
             let figures = measure(site, &disks, shape)?;
+            eprintln!("{file_system}, {name}: {figures:.1?}");
             let row = |(what, unit, figure)| {
                 Row::new(format!("{what}, {file_system}, {name}"), unit, vec![figure])
             };
@@ -98,8 +99,7 @@ fn measure(
     site.import()?;
     site.import_into(SECOND_ROOT)?;
     let cluster = site.up_with("--nodes 2 --eviction-hard nodefs.available<1Gi")?;
-    let mut api = cluster.connect()?;
-    let source = start_writer(&mut api)?;
+    let source = start_writer(&mut cluster.connect()?)?;
     fill(&source, shape)?;
 
     let rsync =
@@ -118,7 +118,7 @@ fn measure(
             }
             peak
         });
-        let figures = copy(site, &cluster, &mut api);
+        let figures = copy(site, &cluster);
         has_ended.store(true, Ordering::Relaxed);
         (figures, sampler.join().expect("the sampler does not panic"))
     });
@@ -132,19 +132,16 @@ fn measure(
     Ok(figures)
 }
 
-fn copy(
-    site: &Site,
-    cluster: &Cluster<'_>,
-    api: &mut Connection,
-) -> Outcome<Vec<(&'static str, &'static str, f64)>> {
-    let (snapshot, pause) = take_snapshot(api)?;
+/// Each step connects anew, because the server closes a connection that is idle for long.
+fn copy(site: &Site, cluster: &Cluster<'_>) -> Outcome<Vec<(&'static str, &'static str, f64)>> {
+    let (snapshot, pause) = take_snapshot(&mut cluster.connect()?)?;
     let (total, downtime) = move_volume(site, cluster)?;
     Ok(vec![
         ("snapshot", "s", snapshot),
         ("pause", "ms", pause),
         ("copy of a move", "s", total - downtime),
         ("downtime of a move", "s", downtime),
-        ("bytes sent for an unchanged volume", "B", update_unchanged(api)?),
+        ("bytes sent for an unchanged volume", "B", update_unchanged(&mut cluster.connect()?)?),
     ])
 }
 
