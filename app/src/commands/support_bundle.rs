@@ -104,7 +104,7 @@ pub(crate) async fn run(flags: SupportFlags, root: clap::Command) -> Result<(), 
     let archive = Builder::new(GzEncoder::new(out.map_err(write_failed)?, Compression::default()));
     let mut bundle = Bundle { archive, folder, now };
 
-    let version = json!({"kubernetes": KUBERNETES, "commit": version::COMMIT});
+    let version = json!({"kubernetes": KUBERNETES, "commit": version::COMMIT.get()});
     bundle.add("version.json", version.to_string().as_bytes())?;
     FILES.iter().try_for_each(|path| bundle.add_file(Path::new(path)))?;
     let node = NodePaths::new(&flags.place.root_dir);

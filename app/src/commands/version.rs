@@ -19,7 +19,7 @@ pub(crate) struct VersionFlags {
 /// Prints the versions. JSON and YAML use the field names of upstream's `/version`.
 pub(crate) fn run(flags: &VersionFlags) -> Result<(), Fatal> {
     let version = env!("CARGO_PKG_VERSION");
-    let commit = COMMIT.unwrap_or("unknown");
+    let commit = COMMIT.get().copied().unwrap_or("unknown");
     let platform = format!("{}/{}", std::env::consts::OS, architecture());
     let emulated = KubernetesVersion::ALL.map(|version| version.to_string()).join(", ");
 

@@ -1,11 +1,13 @@
 //! Version constants.
 
+use std::sync::OnceLock;
+
 use knarr_api_core::{KubernetesVersion, kubernetes_version};
 
 /// The default Kubernetes version.
 pub const KUBERNETES: &str = kubernetes_version!();
-/// The commit of a release build, set by `scripts/build`.
-pub const COMMIT: Option<&str> = option_env!("KNARR_COMMIT");
+/// The commit that `scripts/build` built. `main` sets it, so a new commit recompiles no library.
+pub static COMMIT: OnceLock<&str> = OnceLock::new();
 /// The [`git_version`] of the default version.
 pub const VERSION: &str = concat!(kubernetes_version!(), "+knarr", env!("CARGO_PKG_VERSION"));
 
