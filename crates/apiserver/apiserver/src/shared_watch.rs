@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use knarr_apiserver_core::{SharingKey, WatchSpec};
-use knarr_mvcc_core::Revision;
+use knarr_mvcc_core::{Event, Revision};
 use knarr_os::sync::lock;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -27,8 +27,8 @@ use crate::watcher::Next;
 
 /// Fewer identical watches read the store themselves.
 pub(crate) const MIN_WATCHES: usize = 16;
-/// A reader starts with the second change within this time, and checks at this interval whether its
-/// log is still read.
+/// A reader starts with a backlog, or with the second change within this time. It checks at this
+/// interval whether its log is still read.
 const IDLE: Duration = Duration::from_secs(10);
 /// A watch that allows coalescing leaves the log with this many bytes of updates to go, because
 /// only its own reads can skip them.
@@ -65,7 +65,7 @@ impl SharedWatches {
         let new = || Arc::new(Group { key, groups: self.0.clone(), log: Mutex::default() });
         let group = entry.upgrade().unwrap_or_else(new);
         *entry = Arc::downgrade(&group);
-        Some(Member { group, read_at: None })
+        Some(Member { group, read_at: None, joined_at: None })
     }
 
     /// The format of each group.
@@ -98,34 +98,51 @@ pub(crate) struct Member {
     group: Arc<Group>,
     /// When it last read changes from the store.
     read_at: Option<Instant>,
+    /// The cursor at which it last began to follow a log.
+    joined_at: Option<Revision>,
 }
 
 impl Member {
-    /// Call this after the watch has read the store up to `cursor`. `None` if there is no log that
-    /// it can follow from there.
+    /// Takes the changes that the watch has read from the store, and returns a follower that yields
+    /// their events instead. `None` if the watch has to send them itself.
     pub(crate) fn follow(
         &mut self,
         server: &Arc<Server>,
         spec: &WatchSpec,
-        cursor: Revision,
+        changes: &[Event],
     ) -> Option<Follower> {
-        if Arc::strong_count(&self.group) < MIN_WATCHES {
+        let cursor = changes.first()?.revision.previous();
+        // A reader that has failed at these changes would fail again.
+        if Arc::strong_count(&self.group) < MIN_WATCHES || self.joined_at == Some(cursor) {
             return None;
         }
-        let is_busy = self.read_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < IDLE);
+        let has_read = self.read_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < IDLE);
+        let is_busy = has_read || changes.len() > 1;
 
         let mut current = lock(&self.group.log);
-        let log = current.upgrade().or_else(|| is_busy.then(|| self.start_reader(server, spec)))?;
+        let start_reader = || is_busy.then(|| self.start_reader(server, spec, cursor));
+        let log = current.upgrade().or_else(start_reader)?;
         *current = Arc::downgrade(&log);
         drop(current);
 
         let follower = Follower { log: log.subscribe(), cursor, coalesces: spec.allows_coalescing };
-        follower.can_follow(&log.borrow()).then_some(follower)
+        let log = log.borrow();
+        let would_wait = log.is_behind && cursor > log.position;
+        if would_wait || !follower.can_follow(&log) {
+            return None;
+        }
+        self.joined_at = Some(cursor);
+        Some(follower)
     }
 
-    /// The reader starts at the present, so that no watch waits for the backlog of another.
-    fn start_reader(&self, server: &Arc<Server>, spec: &WatchSpec) -> Arc<watch::Sender<Log>> {
-        let log = Arc::new(watch::Sender::new(Log::after(server.store().durable())));
+    /// The reader starts at this watch's cursor, because on a busy server the others are as late.
+    fn start_reader(
+        &self,
+        server: &Arc<Server>,
+        spec: &WatchSpec,
+        cursor: Revision,
+    ) -> Arc<watch::Sender<Log>> {
+        let log = Arc::new(watch::Sender::new(Log::after(cursor)));
         let mut spec = spec.clone();
         spec.audit = Default::default();
 

@@ -283,8 +283,9 @@ impl Watcher {
                 let after = watch.progress();
                 self.events = batch.map_err(|error| over(error, after))?;
                 self.batch_events().await;
+                self.join_log();
                 self.coalesce_backlog().await;
-                self.share();
+                self.read_log();
                 Ok(())
             }
             () = sleep_until(wake) => {
@@ -354,26 +355,26 @@ impl Watcher {
         }
     }
 
-    /// Queues the next events of the group's log, or changes between that log and the store. A
-    /// watch joins only after a read of its own, which has shown that its cursor is valid.
-    fn share(&mut self) {
-        let Self { watch: Some(source), member: Some(member), server, spec, .. } = self else {
-            return;
-        };
-        match source {
-            Source::Store(watch) => {
-                if let Some(follower) = member.follow(server, spec, watch.progress()) {
-                    *source = Source::Shared(follower);
-                }
+    /// Drops the changes that were read from the store, if the group's log has their events. The
+    /// read was still needed, because it has shown that the watch's cursor is valid.
+    fn join_log(&mut self) {
+        if let (Some(Source::Store(_)), Some(member)) = (&self.watch, &mut self.member)
+            && let Some(follower) = member.follow(&self.server, &self.spec, &self.events)
+        {
+            self.watch = Some(Source::Shared(follower));
+            self.events = Vec::new();
+        }
+    }
+
+    /// Queues the next events of the group's log, or returns to the store.
+    fn read_log(&mut self) {
+        let Some(Source::Shared(follower)) = &mut self.watch else { return };
+        match follower.read() {
+            Some(events) => self.queue.extend(events),
+            None => {
+                let watch = self.server.store().watch(self.spec.range.clone(), follower.progress());
+                self.watch = Some(Source::Store(watch));
             }
-            Source::Shared(follower) => match follower.read() {
-                Some(events) => self.queue.extend(events),
-                None => {
-                    let watch = server.store().watch(spec.range.clone(), follower.progress());
-                    *source = Source::Store(watch);
-                }
-            },
-            Source::Node(_) | Source::Projected(_) => {}
         }
     }
 

@@ -43,6 +43,8 @@ pub(super) struct Log {
     update_bytes: u64,
     pub(super) start: Revision,
     pub(super) position: Revision,
+    /// Whether the reader has a backlog. A watch that is ahead of it then reads the store itself.
+    pub(super) is_behind: bool,
     pub(super) has_ended: bool,
     /// Set by a watch that takes events, and cleared by the reader.
     pub(super) was_read: AtomicBool,
@@ -50,7 +52,7 @@ pub(super) struct Log {
 
 impl Log {
     pub(super) fn after(start: Revision) -> Self {
-        Self { start, position: start, ..Self::default() }
+        Self { start, position: start, is_behind: true, ..Self::default() }
     }
 
     pub(super) fn append(&mut self, entries: Vec<Entry>, position: Revision) {

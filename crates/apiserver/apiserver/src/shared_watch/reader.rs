@@ -18,9 +18,9 @@ use crate::server::{Server, now};
 use crate::watcher::observe;
 
 /// The pause per watch after a delivery, so that the events of a busy range share a write. A write
-/// takes about a tenth of it, which bounds the range's share of the CPU.
-const PAUSE_PER_WATCH: Duration = Duration::from_micros(125);
-pub(super) const MAX_PAUSE: Duration = Duration::from_millis(250);
+/// takes a small part of it, which leaves the CPU to the controllers that cause the events.
+const PAUSE_PER_WATCH: Duration = Duration::from_micros(200);
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The size limit of a log. It grows with the watches, so a client cannot multiply it by opening
 /// many small groups.
 pub(super) const BYTES_PER_WATCH: usize = FRAME;
@@ -54,11 +54,14 @@ impl Reader {
             // A check also wakes the watches, whose cursors must stay ahead of compaction.
             let is_check_due = Instant::now() >= check_at;
             let has_events = !entries.is_empty();
+            let is_behind = changes.progress() < backlog_end;
+            self.log.send_if_modified(|log| {
+                log.append(entries, changes.progress());
+                log.truncate(MAX_BYTES.min(watches * BYTES_PER_WATCH));
+                log.is_behind = is_behind;
+                has_events || is_check_due
+            });
             if has_events || is_check_due {
-                self.log.send_modify(|log| {
-                    log.append(entries, changes.progress());
-                    log.truncate(MAX_BYTES.min(watches * BYTES_PER_WATCH));
-                });
                 check_at = Instant::now() + IDLE;
             }
             if is_check_due && !self.log.borrow().was_read.swap(false, Relaxed) && !has_events {
@@ -66,7 +69,7 @@ impl Reader {
             }
 
             // A backlog of several batches is read without a pause.
-            match has_events && changes.progress() >= backlog_end {
+            match has_events && !is_behind {
                 true => sleep(MAX_PAUSE.min(PAUSE_PER_WATCH * watches as u32)).await,
                 false => tokio::task::yield_now().await,
             }

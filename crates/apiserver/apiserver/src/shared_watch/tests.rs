@@ -34,7 +34,7 @@ async fn group(server: &Arc<Server>, query: &str, format: impl Into<Format>) -> 
 }
 
 async fn rejoin(server: &Arc<Server>, watchers: &mut [Watcher]) {
-    for is_shared in [false, false, true] {
+    for is_shared in [false, true, true] {
         put(server, "first", "on", &server.store().durable().0.to_string()).await;
         for watcher in &mut *watchers {
             let next = watcher.next().await.unwrap();
@@ -99,6 +99,45 @@ async fn shared_events_equal_those_of_a_single_watch() {
             assert_eq!(read(&server, watcher, encoding, count).await, (expected.clone(), count));
         }
     }
+}
+
+#[tokio::test]
+async fn watches_that_wake_after_a_burst_share_all_of_it() {
+    const WRITES: usize = 20;
+    let server = test_server::start(&[]).await;
+    let mut single = alone(&server, "").await;
+    let mut watchers = Vec::new();
+    for _ in 0..MIN_WATCHES {
+        watchers.push(alone(&server, "").await.remote(None, Encoding::Json.into()));
+    }
+    for write in 0..WRITES {
+        put(&server, &format!("map-{write}"), "on", "1").await;
+    }
+
+    let (expected, _) = read(&server, &mut single, Encoding::Json, WRITES).await;
+    for watcher in &mut watchers {
+        assert!(read(&server, watcher, Encoding::Json, WRITES).await == (expected.clone(), WRITES));
+    }
+}
+
+#[tokio::test]
+async fn watch_neither_waits_for_the_backlog_of_another_nor_joins_twice_without_progress() {
+    let server = test_server::start(&[]).await;
+    let spec = alone(&server, "").await.spec().clone();
+    let mut watch = server.store().watch(spec.range.clone(), server.store().durable());
+    for value in ["1", "2", "3"] {
+        put(&server, "a", "on", value).await;
+    }
+    let changes = watch.next().await.unwrap().events;
+    let join = |()| server.shared_watches.join(&spec, Encoding::Json.into()).unwrap();
+    let [late, current, ..] = &mut [(); MIN_WATCHES].map(join);
+
+    let mut follower = late.follow(&server, &spec, &changes).unwrap();
+    assert!(current.follow(&server, &spec, &changes[2..]).is_none());
+    follower.ready().await;
+    assert!(current.follow(&server, &spec, &changes[2..]).is_some());
+
+    assert!(late.follow(&server, &spec, &changes).is_none());
 }
 
 #[tokio::test]
@@ -200,7 +239,7 @@ async fn event_that_follows_another_waits_for_the_pause_of_a_large_group() {
     let server = test_server::start(&[]).await;
     let mut watchers = group(&server, "", Encoding::Json).await;
     let spec = watchers[0].spec();
-    let _others = [(); 2000].map(|()| server.shared_watches.join(spec, Encoding::Json.into()));
+    let _others = [(); 5000].map(|()| server.shared_watches.join(spec, Encoding::Json.into()));
 
     let began = Instant::now();
     for value in ["1", "2"] {
