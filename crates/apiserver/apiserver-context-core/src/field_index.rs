@@ -11,6 +11,8 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use knarr_api_core::{Kind, json};
 
+use crate::object::mentions;
+
 /// An indexed field.
 #[derive(Debug)]
 pub(crate) struct Field {
@@ -42,7 +44,8 @@ impl FieldIndex {
     /// have any value.
     pub(crate) fn put(this: &mut Arc<Self>, field: &Field, key: Bytes, stored: Option<&[u8]>) {
         let is_unreadable = stored.is_some_and(|stored| !stored.starts_with(b"{"));
-        let text = stored.and_then(|stored| json::raw(stored, field.path));
+        let may_have_value = |stored: &&[u8]| field.values.iter().any(|it| mentions(stored, it));
+        let text = stored.filter(may_have_value).and_then(|stored| json::raw(stored, field.path));
         let text = text.and_then(|text| text.strip_prefix(b"\"")?.strip_suffix(b"\""));
         // A hash of the key picks the shard.
         let shard = key.iter().fold(0, |hash: u8, byte| hash.wrapping_mul(31).wrapping_add(*byte));

@@ -19,7 +19,7 @@ use knarr_pod_api_core::volume_transfers::requests::RELAY_PATH;
 use knarr_views_core as api;
 
 use crate::context::Context;
-use crate::object::{field, node_name, set, text};
+use crate::object::{field, mentions, node_name, set, text};
 use crate::proxy::{TUNNEL_PATH, WATCH_STREAM_PATH};
 use crate::rbac::Attributes;
 use crate::references;
@@ -65,6 +65,9 @@ const REFERRING_PARTS: [&[&str]; 4] = [
 
 fn referring_parts(stored: &[u8]) -> [Option<&[u8]>; 4] {
     let [metadata, spec, status] = json::raw_members(stored, ["metadata", "spec", "status"]);
+    let metadata = metadata.filter(|metadata| mentions(metadata, "\"annotations\""));
+    let status = status.filter(|status| mentions(status, "ClaimStatus"));
+
     let names = [REFERRING_PARTS[2][1], REFERRING_PARTS[3][1]];
     let [claims, extended] = json::raw_members(status.unwrap_or_default(), names);
     [spec, metadata.and_then(|metadata| json::raw(metadata, &["annotations"])), claims, extended]

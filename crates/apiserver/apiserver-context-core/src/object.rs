@@ -248,6 +248,12 @@ pub fn field(bytes: &[u8], path: &[&str]) -> Value {
     json::raw(bytes, path).and_then(|raw| json::parse(raw).ok()).unwrap_or_default()
 }
 
+/// Whether the text occurs anywhere in the bytes. This rules out a member or a value several times
+/// faster than a lookup does.
+pub(crate) fn mentions(bytes: &[u8], text: &str) -> bool {
+    memchr::memmem::find(bytes, text.as_bytes()).is_some()
+}
+
 /// A stored object as a tree that carries its resourceVersion, as clients see it.
 pub fn served_tree(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Result<Value, Status> {
     let mut tree = tree(&served(schema, kind, kv))?;

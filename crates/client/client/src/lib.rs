@@ -84,6 +84,11 @@ enum Transport {
     Tls(Arc<Remote>),
 }
 
+fn encode_body(body: Option<&Value>) -> Bytes {
+    let encode = |tree| serde_json::to_vec(tree).expect("a tree has a JSON form").into();
+    body.map(encode).unwrap_or_default()
+}
+
 impl Client {
     /// A client inside the server's process, with the identity of its component.
     pub fn in_process(server: Arc<dyn InProcess>) -> Self {
@@ -198,9 +203,7 @@ impl Client {
         content_type: &str,
         body: Option<&Value>,
     ) -> Result<Value, ClientError> {
-        let encode = |tree| serde_json::to_vec(tree).expect("a tree has a JSON form").into();
-        let body: Bytes = body.map(encode).unwrap_or_default();
-        let answer = self.send(method, target, content_type, body).await?;
+        let answer = self.send(method, target, content_type, encode_body(body)).await?;
         serde_json::from_slice(&answer).map_err(|error| ClientError::Unknown(error.to_string()))
     }
 
@@ -211,6 +214,15 @@ impl Client {
     pub async fn request(&self, request: &ApiRequest) -> Result<Value, ClientError> {
         let ApiRequest { method, target, content_type, body } = request;
         self.json(*method, target, content_type, body.as_ref()).await
+    }
+
+    /// As [`Client::request`], for a caller that needs little or nothing of the response.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn request_unparsed(&self, request: &ApiRequest) -> Result<Bytes, ClientError> {
+        let ApiRequest { method, target, content_type, body } = request;
+        self.send(*method, target, content_type, encode_body(body.as_ref())).await
     }
 
     /// Reads one object.

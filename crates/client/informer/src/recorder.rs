@@ -170,9 +170,9 @@ fn start_write(
 async fn write(client: &Client, recording: &Recording) {
     let object = &recording.object;
     for _ in 0..MAX_TRIES {
-        let mut response = client.request(&recording.request()).await;
+        let mut response = client.request_unparsed(&recording.request()).await;
         if response.as_ref().is_err_and(|error| error.is(Reason::NotFound)) {
-            response = client.request(&recording.creation()).await;
+            response = client.request_unparsed(&recording.creation()).await;
         }
 
         match response {

@@ -5,8 +5,8 @@ use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::{ClientError, ObjectKey, OptionalResource, Reason, Resource};
-use knarr_json_core::Value;
+use knarr_api_core::{ClientError, ObjectKey, OptionalResource, Reason, Resource, json};
+use knarr_json_core::{Value, json};
 
 use crate::engine::{Outcome, WorkItem};
 use crate::gate::Written;
@@ -250,6 +250,20 @@ fn refusal(event: Event, why: &str) -> Event {
     Event { message, ..event }
 }
 
+/// Parses what [`Execution::handle`] reads of a write's response. Of an object, that is only its
+/// resource version.
+///
+/// # Errors
+/// The response is not JSON, so the write's outcome is unknown.
+pub fn parse_write_response(response: &[u8]) -> Result<Value, ClientError> {
+    let version = json::raw(response, &["metadata", "resourceVersion"]);
+    let version = version.and_then(|raw| json::parse::<String>(raw).ok());
+    match version.filter(|version| version.parse::<u64>().is_ok()) {
+        Some(version) => Ok(json!({"metadata": {"resourceVersion": version}})),
+        None => json::parse(response).map_err(|error| ClientError::Unknown(error.to_string())),
+    }
+}
+
 /// The cache state that will confirm a write.
 fn mark(write: &Write, answer: &Value) -> Option<Written> {
     let revision = answer.pointer("/metadata/resourceVersion").and_then(Value::as_str);
@@ -262,5 +276,22 @@ fn mark(write: &Write, answer: &Value) -> Option<Written> {
             Some(Written::Gone(*resource, object.clone(), uid.into()))
         }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn response_to_a_write_keeps_the_version_or_the_deleted_uid() {
+        let pod = br#"{"spec":{"resourceVersion":"1"},"metadata":{"resourceVersion":"7"}}"#;
+        let expected = json!({"metadata": {"resourceVersion": "7"}});
+        assert_eq!(parse_write_response(pod).unwrap(), expected);
+
+        let status = br#"{"metadata":{"resourceVersion":""},"details":{"uid":"a"}}"#;
+        assert_eq!(parse_write_response(status).unwrap()["details"]["uid"], "a");
+
+        assert!(matches!(parse_write_response(b"<html>"), Err(ClientError::Unknown(_))));
     }
 }

@@ -42,7 +42,9 @@ pub use correlator::{EventCorrelator, EventSource, Recording};
 pub use cursor::{Cursor, WatchItem};
 pub use definitions::{CUSTOM_KINDS, DEFINITIONS};
 pub use engine::{Activity, Engine, Guard, Observer, Outcome, WorkItem};
-pub use execution::{Execution, Finished, Step, Verdict, classify_failure, is_optional};
+pub use execution::{
+    Execution, Finished, Step, Verdict, classify_failure, is_optional, parse_write_response,
+};
 pub use gate::Written;
 pub use measurement::Measurement;
 pub use object::{CachedObject, Facts, Labels, ObjectMeta, Owner, or_default, timestamp};

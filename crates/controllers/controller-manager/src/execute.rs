@@ -11,7 +11,7 @@ use knarr_json_core::Value;
 use knarr_pki::Signer;
 use knarr_reconcile_core::{
     Ask, EventSource, Execution, Finished, Outcome, Step, Usage, Verdict, WorkItem, Write,
-    classify_failure,
+    classify_failure, parse_write_response,
 };
 use tokio::time::timeout;
 use tracing::{debug, warn};
@@ -119,7 +119,8 @@ impl PlanExecutor {
     }
 
     async fn write(&self, key: &ObjectKey, write: &Write) -> Result<Value, ClientError> {
-        let answer = self.client.request(&write.request()).await;
+        let response = self.client.request_unparsed(&write.request()).await;
+        let answer = response.and_then(|response| parse_write_response(&response));
         if let Err(error) = &answer {
             let controller = self.controller;
             let resource = write.resource();

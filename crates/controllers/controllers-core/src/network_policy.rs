@@ -85,7 +85,8 @@ pub fn controller() -> Controller {
 
 /// The keys of the policies whose peers may select a Pod, before or after its change.
 fn keys_of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    if !delta.differs(|pod| (&pod.meta.labels, addresses(pod))) {
+    let has_policies = cache.all(NETWORK_POLICIES).next().is_some();
+    if !has_policies || !delta.differs(|pod| (&pod.meta.labels, addresses(pod))) {
         return Vec::new();
     }
     let words = delta.versions().flat_map(|pod| {

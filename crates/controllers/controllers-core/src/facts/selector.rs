@@ -70,14 +70,14 @@ pub(crate) fn selected<'a>(
 }
 
 fn label_word(namespace: &str, key: &str, value: &str) -> String {
-    format!("{namespace}/{key}={value}")
+    [namespace, "/", key, "=", value].concat()
 }
 
 /// The index values to look up to find the selectors that may match an object: one per label, and
 /// one for selectors without a required value.
 pub(crate) fn label_words(namespace: &str, object: &CachedObject) -> Vec<String> {
     let words = object.meta.labels.iter().map(|(key, value)| label_word(namespace, key, value));
-    words.chain([format!("{namespace}/")]).collect()
+    words.chain([[namespace, "/"].concat()]).collect()
 }
 
 /// The index value for a selector.
