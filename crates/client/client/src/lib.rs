@@ -19,6 +19,7 @@ mod remote;
 mod retry;
 mod servers;
 mod session;
+mod shared_frames;
 mod stream;
 mod watch_pacer;
 
@@ -40,6 +41,7 @@ pub use options::http_options;
 pub use remote::http_method;
 pub use retry::{START_TIMEOUT, is_transient, retry};
 pub use session::Session;
+pub use shared_frames::SharedFrames;
 pub use stream::{EventSource, StreamItem, WatchError, WatchStream, proxied_events};
 
 use remote::{Connections, Remote};

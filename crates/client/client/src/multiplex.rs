@@ -16,9 +16,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::ClientError;
 use crate::frames::{CREDIT, MAX_TARGET};
 use crate::remote::{RESPONSE_TIMEOUT, Remote};
+use crate::shared_frames::{Decoded, SharedFrames};
+use crate::{ClientError, WatchError, compression};
 
 /// The retry interval for a server that has refused a stream.
 const PROBE_INTERVAL: Duration = Duration::from_mins(5);
@@ -56,7 +57,13 @@ struct Entry {
     /// The target and the waiting caller, until the server has answered.
     pending: Option<(String, oneshot::Sender<Outcome>)>,
     /// Bounded by [`crate::frames::WINDOW`].
-    data: mpsc::UnboundedSender<Bytes>,
+    data: mpsc::UnboundedSender<Payload>,
+}
+
+/// A part of a watch's body. It stays compressed until it is read, so a backlog takes less memory.
+enum Payload {
+    Plain(Bytes),
+    Compressed(Bytes),
 }
 
 enum Outcome {
@@ -164,22 +171,38 @@ async fn response<F: Future + Unpin>(
 pub(crate) struct Subscription {
     id: u64,
     commands: mpsc::UnboundedSender<Command>,
-    data: mpsc::UnboundedReceiver<Bytes>,
+    data: mpsc::UnboundedReceiver<Payload>,
     /// The bytes that were read and not yet acknowledged.
     consumed: usize,
 }
 
 impl Subscription {
-    /// The next part of the watch's body; `None` at its end. Cancel safe.
-    pub(crate) async fn read(&mut self) -> Option<Bytes> {
-        let data = self.data.recv().await?;
-        self.consumed += data.len();
+    /// The next part of the watch's body. Cancel safe.
+    pub(crate) async fn read(&mut self, shared: Option<&SharedFrames>) -> Result<Part, WatchError> {
+        let part = match (self.data.recv().await.ok_or(WatchError::Closed)?, shared) {
+            (Payload::Plain(text), _) => Part::Text(text),
+            (Payload::Compressed(frame), Some(shared)) => Part::Decoded(shared.decode(&frame)?),
+            (Payload::Compressed(frame), None) => {
+                Part::Text(compression::expand(&frame).map_err(WatchError::Garbled)?)
+            }
+        };
+
+        self.consumed += match &part {
+            Part::Text(text) => text.len(),
+            Part::Decoded(decoded) => decoded.expanded,
+        };
         while self.consumed >= CREDIT {
             self.consumed -= CREDIT;
             self.commands.send(Command::Credit(self.id)).ok();
         }
-        Some(data)
+        Ok(part)
     }
+}
+
+/// What a watch reads at once.
+pub(crate) enum Part {
+    Text(Bytes),
+    Decoded(Arc<Decoded>),
 }
 
 impl Drop for Subscription {
@@ -191,6 +214,38 @@ impl Drop for Subscription {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{StreamItem, WatchStream};
+
+    #[tokio::test]
+    async fn compressed_events_keep_their_order_and_earn_the_credit_of_their_expanded_size() {
+        let line = |revision: u64| {
+            let object = format!(r#"{{"metadata":{{"resourceVersion":"{revision}"}}}}"#);
+            format!(r#"{{"type":"ADDED","object":{object}}}"#) + "\n"
+        };
+        let frame = compression::compress((line(2) + &line(3)).as_bytes()).unwrap();
+
+        for is_shared in [false, true] {
+            let (commands, mut sent) = mpsc::unbounded_channel();
+            let (payloads, data) = mpsc::unbounded_channel();
+            let consumed = CREDIT - 4 * line(1).len();
+            let mut watch =
+                WatchStream::multiplexed(Subscription { id: 1, commands, data, consumed });
+            if is_shared {
+                watch.share_frames(&Arc::default());
+            }
+            payloads.send(Payload::Plain(line(1).into())).unwrap();
+            payloads.send(Payload::Compressed(frame.clone())).unwrap();
+            payloads.send(Payload::Plain(line(4).into())).unwrap();
+            payloads.send(Payload::Compressed("damaged".into())).unwrap();
+
+            for expected in 1..=4 {
+                let item = watch.next().await.unwrap();
+                assert!(matches!(item, StreamItem::Event { revision, .. } if revision == expected));
+                assert_eq!(matches!(sent.try_recv(), Ok(Command::Credit(1))), expected == 4);
+            }
+            assert!(matches!(watch.next().await, Err(WatchError::Garbled(_))));
+        }
+    }
 
     #[tokio::test]
     async fn response_timeout_starts_again_when_the_stream_opens() {

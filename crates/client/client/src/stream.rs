@@ -1,7 +1,7 @@
 //! The client side of a watch, identical for both transports.
 
 use std::collections::VecDeque;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use async_trait::async_trait;
 use bytes::{Buf, Bytes};
@@ -13,8 +13,9 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use tokio::time::{Duration, Instant, timeout_at};
 
-use crate::multiplex::Subscription;
+use crate::multiplex::{Part, Subscription};
 use crate::servers::Current;
+use crate::shared_frames::{Decoded, SharedFrames};
 
 /// The size limit of a line, larger than any object.
 pub(crate) const MAX_LINE: usize = 32 << 20;
@@ -99,7 +100,37 @@ pub struct WatchStream {
 enum Source {
     InProcess(Box<dyn EventSource>),
     Remote(Incoming, Lines, Current),
-    Multiplexed(Subscription, Lines),
+    Multiplexed(Multiplexed),
+}
+
+struct Multiplexed {
+    subscription: Subscription,
+    lines: Lines,
+    shared: Option<Arc<SharedFrames>>,
+    /// A shared frame, and the index of its next item.
+    decoded: Option<(Arc<Decoded>, usize)>,
+}
+
+impl Multiplexed {
+    async fn next(&mut self) -> Result<StreamItem, WatchError> {
+        loop {
+            if let Some((decoded, index)) = &mut self.decoded
+                && let Some(item) = decoded.items.get(*index)
+            {
+                *index += 1;
+                return Ok(item.clone());
+            }
+            self.decoded = None;
+
+            if let Some(item) = self.lines.next_item()? {
+                return Ok(item);
+            }
+            match self.subscription.read(self.shared.as_deref()).await? {
+                Part::Text(text) => self.lines.frame = text,
+                Part::Decoded(decoded) => self.decoded = Some((decoded, 0)),
+            }
+        }
+    }
 }
 
 impl WatchStream {
@@ -112,7 +143,16 @@ impl WatchStream {
     }
 
     pub(crate) fn multiplexed(subscription: Subscription) -> Self {
-        Self { first: VecDeque::new(), source: Source::Multiplexed(subscription, Lines::default()) }
+        let lines = Lines::default();
+        let multiplexed = Multiplexed { subscription, lines, shared: None, decoded: None };
+        Self { first: VecDeque::new(), source: Source::Multiplexed(multiplexed) }
+    }
+
+    /// Lets this watch and others of the same process decode a compressed frame once.
+    pub fn share_frames(&mut self, frames: &Arc<SharedFrames>) {
+        if let Source::Multiplexed(multiplexed) = &mut self.source {
+            multiplexed.shared = Some(frames.clone());
+        }
     }
 
     pub(crate) fn preceded_by(self, first: VecDeque<StreamItem>) -> Self {
@@ -137,12 +177,7 @@ impl WatchStream {
                 // A single server's connection has timeouts that are too long for failover.
                 () = server.gets_alternatives() => Err(WatchError::Closed),
             },
-            Source::Multiplexed(subscription, lines) => loop {
-                if let Some(item) = lines.next_item()? {
-                    return Ok(item);
-                }
-                lines.frame = subscription.read().await.ok_or(WatchError::Closed)?;
-            },
+            Source::Multiplexed(multiplexed) => multiplexed.next().await,
         }
     }
 }
@@ -167,7 +202,7 @@ async fn next_item(
 /// Splits frames into lines. An idle watch holds no buffer, and each line has its own allocation,
 /// so a cached object does not keep its neighbours alive.
 #[derive(Default)]
-struct Lines {
+pub(crate) struct Lines {
     /// The unread rest of the last frame.
     frame: Bytes,
     /// The start of a line from earlier frames.
@@ -175,6 +210,15 @@ struct Lines {
 }
 
 impl Lines {
+    /// The items of a frame that consists of whole lines.
+    pub(crate) fn all_items(frame: Bytes) -> Result<Vec<StreamItem>, WatchError> {
+        if !frame.ends_with(b"\n") {
+            return Err(WatchError::Garbled("a compressed frame ends within a line".to_owned()));
+        }
+        let mut lines = Self { frame, partial: Vec::new() };
+        std::iter::from_fn(|| lines.next_item().transpose()).collect()
+    }
+
     /// The item in the next line; `None` once the frame is used up.
     fn next_item(&mut self) -> Result<Option<StreamItem>, WatchError> {
         match self.next_line() {

@@ -26,11 +26,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use knarr_api_core::ip::Cidr;
-use knarr_client::{Client, ClientError};
+use knarr_client::{Client, ClientError, SharedFrames};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_kubelet_core::PodEndpoints;
 use knarr_pki::{PkiError, Signed};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::info;
@@ -147,6 +147,10 @@ struct Fleet {
     /// One Event correlator for all nodes, whose keys include the node. One per node would cost
     /// kilobytes per Pod.
     correlator: std::sync::Mutex<knarr_reconcile_core::EventCorrelator>,
+    /// Limits the watches that read a backlog at the same time.
+    backlog_turns: Semaphore,
+    /// All nodes receive the same compressed frames.
+    frames: Arc<SharedFrames>,
 }
 
 /// Runs the nodes until shutdown. Calls `report` at the configured interval, and once at the end.
@@ -174,6 +178,8 @@ pub async fn run(
         started,
         endpoints: watch::Sender::default(),
         correlator,
+        frames: Arc::default(),
+        backlog_turns: Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)),
     });
 
     let nodes = async {

@@ -130,7 +130,9 @@ impl Watcher {
 
         let namespace = self.volume_namespace.as_deref().unwrap_or(self.scope.namespace);
         let opened = self.node.api.client.watch(self.scope.resource, namespace, &query).await;
-        self.stream = Some(opened.inspect_err(|error| self.handle_refusal(error))?);
+        let mut stream = opened.inspect_err(|error| self.handle_refusal(error))?;
+        stream.share_frames(&self.node.fleet.frames);
+        self.stream = Some(stream);
 
         let stats = &self.node.api.stats;
         (self.backoff, self.state) = (Some(BACKOFF), Some(stats.watches.track()));

@@ -15,13 +15,13 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, warn};
 
-use super::{Command, Entry, Outcome, State};
+use super::{Command, Entry, Outcome, Payload, State};
 use crate::connection::Upload;
 use crate::frames::{Decoder, Frame, Kind, MEDIA_TYPE};
 use crate::remote::Remote;
 use crate::servers::Current;
 use crate::stream::MAX_LINE;
-use crate::{Backoff, ClientError, compression};
+use crate::{Backoff, ClientError};
 
 /// The delays between attempts to open the stream.
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
@@ -193,11 +193,8 @@ impl Driver {
     /// Frames for an unknown ID have crossed the watch's cancellation.
     fn receive(&mut self, Frame { kind, id, payload }: Frame) -> Result<(), String> {
         match kind {
-            Kind::Data => drop(self.watches.get(&id).map(|watch| watch.data.send(payload))),
-            Kind::Compressed => {
-                let payload = compression::expand(&payload)?;
-                self.receive(Frame { kind: Kind::Data, id, payload })?;
-            }
+            Kind::Data => self.deliver(id, Payload::Plain(payload)),
+            Kind::Compressed => self.deliver(id, Payload::Compressed(payload)),
             Kind::End => drop(self.watches.remove(&id)),
             Kind::Status => {
                 let (code, body) = split_status(&payload).ok_or("a status frame has no code")?;
@@ -211,6 +208,12 @@ impl Driver {
             }
         }
         Ok(())
+    }
+
+    fn deliver(&self, id: u64, payload: Payload) {
+        if let Some(watch) = self.watches.get(&id) {
+            watch.data.send(payload).ok();
+        }
     }
 
     fn handle_status(&mut self, id: u64, code: u16, body: &[u8]) {
@@ -255,7 +258,7 @@ mod tests {
         let mut driver = Driver::new(mpsc::unbounded_channel().1);
         for (id, target) in [(1, "/a"), (2, "/api/v1/nodes"), (3, "/b")] {
             let pending = Some((target.into(), oneshot::channel().0));
-            driver.apply(Command::Watch(id, Entry { pending, data: upload.clone() }));
+            driver.apply(Command::Watch(id, Entry { pending, data: mpsc::unbounded_channel().0 }));
         }
         driver.flush(&upload);
         assert_eq!(sent.try_recv().unwrap(), "watch 2 13\n/api/v1/nodeswatch 1 2\n/awatch 3 2\n/b");
@@ -268,7 +271,8 @@ mod tests {
         let (upload, mut sent) = mpsc::unbounded_channel();
         let watch = |id| {
             let (reply, outcome) = oneshot::channel();
-            let entry = Entry { pending: Some(("/a".into(), reply)), data: upload.clone() };
+            let entry =
+                Entry { pending: Some(("/a".into(), reply)), data: mpsc::unbounded_channel().0 };
             commands.send(Command::Watch(id, entry)).unwrap();
             outcome
         };

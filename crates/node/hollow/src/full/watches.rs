@@ -28,6 +28,9 @@ const SLICES: Resource = Resource::new("discovery.k8s.io/v1", "endpointslices");
 const NAMESPACES: Resource = Resource::new("v1", "namespaces");
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
 
+/// A watch reads this many bytes of events, and then waits for its next turn.
+const BYTES_PER_TURN: usize = 256 << 10;
+
 /// What a node does with the events of a watch.
 #[derive(Clone, Copy)]
 enum Consumer {
@@ -63,8 +66,17 @@ pub(crate) fn spawn(node: &Arc<Node>, tasks: &mut JoinSet<()>) {
 async fn drain(node: Arc<Node>, mut watcher: Watcher, consumer: Consumer) {
     let stats = &node.api.stats;
     let mut is_listing = false;
+    let mut bytes_in_turn = 0;
     loop {
+        if bytes_in_turn >= BYTES_PER_TURN {
+            wait_for_turn(&node).await;
+            bytes_in_turn = 0;
+        }
+
         let Ok(item) = watcher.next().await else { continue };
+        if let Item::Event(_, object, _) = &item {
+            bytes_in_turn += object.len();
+        }
         is_listing = match item {
             Item::Listing => true,
             Item::Synced(_) => false,
@@ -89,6 +101,13 @@ async fn drain(node: Arc<Node>, mut watcher: Watcher, consumer: Consumer) {
             }
         }
     }
+}
+
+/// Real nodes have a CPU each. Here, a Lease's response would wait in the runtime's queue behind
+/// the backlogs of all nodes, so those wait outside it.
+async fn wait_for_turn(node: &Node) {
+    let _turn = node.fleet.backlog_turns.acquire().await;
+    tokio::task::yield_now().await;
 }
 
 fn record_readiness(node: &Node, item: &Item) {
