@@ -54,6 +54,11 @@ fn only_a_release_build_uses_lto_unless_asked() {
 }
 
 #[test]
+fn quick_build_shows_its_progress_and_is_reused_by_the_tests() {
+    alone(|machine| run_script(&machine.path(""), "quick.sh", &[]));
+}
+
+#[test]
 fn package_uses_lto_where_memory_allows() {
     alone(|machine| run_script(&machine.path(""), "package_lto.sh", &[]));
 }
