@@ -31,12 +31,13 @@ struct Run {
     figures: BTreeMap<String, f64>,
 }
 
-/// Runs the chore. With files, their figures replace all the committed ones.
+/// Runs the chore. The runs in the files replace the committed runs with the same arguments.
 pub(crate) fn run(files: &[String]) -> Result<(), String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask lies in the root");
     let outputs: Vec<String> =
         files.iter().map(|file| read(Path::new(file))).collect::<Result<_, _>>()?;
-    let runs = if outputs.is_empty() { committed_runs(root)? } else { import::runs(&outputs)? };
+    let measured = if outputs.is_empty() { Runs::new() } else { import::runs(&outputs)? };
+    let runs = updated_runs(root, measured)?;
 
     // Render first, so that an incomplete run changes no file.
     let mut texts = render_pages(root, &runs)?;
@@ -66,6 +67,20 @@ fn read(file: &Path) -> Result<String, String> {
 
 fn committed_runs(root: &Path) -> Result<Runs, String> {
     serde_json::from_str(&read(&root.join(FIGURES))?).map_err(|error| format!("{FIGURES}: {error}"))
+}
+
+/// The committed runs with the measured ones in their place, as far as a table shows them.
+fn updated_runs(root: &Path, measured: Runs) -> Result<Runs, String> {
+    let layouts = read(&root.join(TABLES))?;
+    let shown: Vec<&str> = layouts.lines().filter_map(|line| line.strip_prefix("@ ")).collect();
+    for arguments in measured.keys().filter(|arguments| !shown.contains(&arguments.as_str())) {
+        eprintln!("xtask: no table shows the results of `cargo xtask bench {arguments}`");
+    }
+
+    let mut runs = committed_runs(root)?;
+    runs.extend(measured);
+    runs.retain(|arguments, _| shown.contains(&arguments.as_str()));
+    Ok(runs)
 }
 
 fn render_pages(root: &Path, runs: &Runs) -> Result<Vec<(&'static str, String)>, String> {
@@ -186,6 +201,21 @@ mod tests {
         let table = "| 0.33 s | 3,340 |\n\nA source.";
         let expected = format!("Before\n{START}start -->\n\n{table}\n\n{END}\nAfter\n");
         assert_eq!(readme(repository(334.0).path()), Ok(expected));
+    }
+
+    #[test]
+    fn measured_run_replaces_its_own_figures_and_no_others() {
+        let root = repository(334.0);
+        fs::write(root.path().join(TABLES), format!("{LAYOUT}@ dns\n{{0 rate}}\n")).unwrap();
+        let sources_after = |arguments: &str| {
+            let run = Run { source: "New.".into(), figures: BTreeMap::new() };
+            let runs = updated_runs(root.path(), Runs::from([(arguments.into(), run)])).unwrap();
+            runs.iter().map(|(name, run)| format!("{name}: {}", run.source)).collect::<Vec<_>>()
+        };
+
+        assert_eq!(sources_after("start"), ["start: New."]);
+        assert_eq!(sources_after("dns"), ["dns: New.", "start: A source."]);
+        assert_eq!(sources_after("in no table"), ["start: A source."]);
     }
 
     #[test]

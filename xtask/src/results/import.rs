@@ -115,15 +115,23 @@ impl Measurement {
                 }
 
                 let of_fill = fill.into_iter().map(|(name, value)| figure(name, value.as_f64()));
-                let of_phases = phases.into_iter().flat_map(|Phase { phase, figures, .. }| {
-                    figures
-                        .into_iter()
-                        .map(move |it| figure(format!("{phase}: {}", it.name), it.value))
-                });
-                Ok(of_fill.chain(of_phases).collect())
+                Ok(of_fill.chain(figures_of_phases(phases)).collect())
             }
         }
     }
+}
+
+/// Names each figure after its phase. The second `churn` of a run is `churn 2`.
+fn figures_of_phases(phases: Vec<Phase>) -> Vec<Figure> {
+    let mut occurrences = BTreeMap::<String, usize>::new();
+    let mut named = Vec::new();
+    for Phase { phase, figures, .. } in phases {
+        let occurrence = occurrences.entry(phase.clone()).and_modify(|it| *it += 1).or_insert(1);
+        let prefix = if *occurrence == 1 { phase } else { format!("{phase} {occurrence}") };
+        let with_prefix = |it: Figure| Figure { name: format!("{prefix}: {}", it.name), ..it };
+        named.extend(figures.into_iter().map(with_prefix));
+    }
+    named
 }
 
 #[cfg(test)]
@@ -153,7 +161,7 @@ mod tests {
             json!([{"name": "Lease", "value": 7.0}, {"name": "unreached", "value": null}]);
         let churn = json!({"phase": "churn", "figures": figures, "result": churn_result});
         let cluster = json!({"run": "scale --nodes 50", "build": release(), "mode": "full",
-            "pods_running": 1500, "result": "complete", "phases": [churn]});
+            "pods_running": 1500, "result": "complete", "phases": [churn, churn]});
         json!([cluster]).to_string()
     }
 
@@ -163,7 +171,7 @@ mod tests {
 
         let expected = json!({"ready": 2.0, "ready (p90)": 3.0, "ready (max)": 9.0});
         assert_eq!(json!(runs["start"].figures), expected);
-        let expected = json!({"pods_running": 1500.0, "churn: Lease": 7.0});
+        let expected = json!({"pods_running": 1500.0, "churn: Lease": 7.0, "churn 2: Lease": 7.0});
         assert_eq!(json!(runs["scale --nodes 50"].figures), expected);
         let source = "Measured with a release build of 1.0.0 (`abc`) on 2 cores of EPYC.";
         assert_eq!(runs["start"].source, source);
