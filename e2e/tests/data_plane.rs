@@ -2,6 +2,7 @@
 
 mod isolation;
 pub(crate) mod load;
+mod long;
 
 use std::fs;
 use std::io::Write as _;
