@@ -199,7 +199,7 @@ impl Subscription {
     }
 }
 
-/// What a watch reads at once.
+/// A decompressed payload, or its shared events.
 pub(crate) enum Part {
     Text(Bytes),
     Decoded(Arc<Decoded>),
