@@ -562,10 +562,19 @@ impl Runtime {
     /// Stops a container and removes all of it. Removing twice is fine.
     ///
     /// # Errors
-    /// It does not end, or its directory cannot be removed.
+    /// It does not end, or its cgroup or directory cannot be removed.
     pub fn remove_container(&self, id: &str) -> Result<(), Error> {
         let Ok(dir) = self.inner.container_dir(id) else { return Ok(()) };
         self.stop_container(id, Duration::ZERO)?;
+
+        // The shim cannot remove the cgroup while it holds a process from outside the container's
+        // PID namespace, such as one that starts an exec. Without the directory, nothing finds it.
+        let cgroup = self.inner.lock().containers.get(id).map(|it| it.record.spec.cgroup.clone());
+        if let Some(cgroup) = cgroup {
+            let hierarchies = &self.inner.hierarchies;
+            hierarchies.kill(&cgroup).map_err(io_error("empty the container's cgroup"))?;
+            hierarchies.remove(&cgroup).map_err(io_error("remove the container's cgroup"))?;
+        }
         state::remove_dir(&dir.0).map_err(io_error("remove the container"))?;
         self.inner.lock().containers.remove(id);
         Ok(())

@@ -1,6 +1,8 @@
 //! Tests with real containers: they see what CRI promises, and leave nothing behind.
 
 use std::fs;
+use std::os::unix::process::ExitStatusExt;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use knarr_cri_core::*;
@@ -560,6 +562,21 @@ fn container_joins_the_pid_namespace_of_its_target() {
     let status = fixture.runtime().container_status(&target).unwrap();
     assert_eq!(status.state, ContainerState::Running);
     fixture.finish();
+}
+
+#[test]
+fn cgroup_that_is_busy_when_its_container_exits_is_removed_with_the_container() {
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let id = fixture.start(&sandbox, &probe(&["pause"]));
+
+    let mut outsider = Command::new("sleep").arg("600").spawn().unwrap();
+    let cgroup = format!("{}/{id}", fixture.group());
+    Hierarchies::detect().unwrap().add(&cgroup, outsider.id().cast_signed()).unwrap();
+
+    fixture.runtime().remove_container(&id).unwrap();
+    fixture.finish();
+    assert_eq!(outsider.wait().unwrap().signal(), Some(libc::SIGKILL));
 }
 
 #[test]
