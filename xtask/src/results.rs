@@ -73,8 +73,11 @@ fn committed_runs(root: &Path) -> Result<Runs, String> {
 fn updated_runs(root: &Path, measured: Runs) -> Result<Runs, String> {
     let layouts = read(&root.join(TABLES))?;
     let shown: Vec<&str> = layouts.lines().filter_map(|line| line.strip_prefix("@ ")).collect();
-    for arguments in measured.keys().filter(|arguments| !shown.contains(&arguments.as_str())) {
-        eprintln!("xtask: no table shows the results of `cargo xtask bench {arguments}`");
+    if let Some(arguments) = measured.keys().find(|it| !shown.contains(&it.as_str())) {
+        return Err(format!(
+            "no table shows `cargo xtask bench {arguments}`: leave its file out, or name these \
+             arguments in an @ line of {TABLES}"
+        ));
     }
 
     let mut runs = committed_runs(root)?;
@@ -128,7 +131,7 @@ fn render_tables(layouts: &str, runs: &Runs) -> Result<BTreeMap<String, String>,
 
 fn render_table(layout: &str, runs: &Runs) -> Result<String, String> {
     let mut text = String::new();
-    let mut sources = Vec::new();
+    let mut sources = Vec::<(&str, &str)>::new();
     for section in format!("\n{layout}").split("\n@ ").skip(1) {
         let (arguments, lines) = section.split_once('\n').unwrap_or((section, ""));
         let command = format!("`cargo xtask bench {arguments}`");
@@ -137,11 +140,25 @@ fn render_table(layout: &str, runs: &Runs) -> Result<String, String> {
         text += &placeholders::fill(lines, |placeholder| run.show(placeholder))
             .map_err(|error| format!("{command}: {error}"))?;
         text += "\n";
-        if !sources.contains(&run.source.as_str()) {
-            sources.push(&run.source);
+        sources.push((arguments, &run.source));
+    }
+    Ok(format!("{text}\n{}", source_lines(&sources).join("\n")))
+}
+
+/// One line per source of a table's runs. If they differ, an imported one names its benchmark.
+fn source_lines(sources: &[(&str, &str)]) -> Vec<String> {
+    let is_mixed = sources.iter().any(|(_, source)| *source != sources[0].1);
+    let mut lines = Vec::new();
+    for (arguments, source) in sources {
+        let line = match is_mixed && source.starts_with(import::SOURCE_PREFIX) {
+            true => format!("`{arguments}`: {source}"),
+            false => (*source).to_owned(),
+        };
+        if !lines.contains(&line) {
+            lines.push(line);
         }
     }
-    Ok(format!("{text}\n{}", sources.join("\n")))
+    lines
 }
 
 impl Run {
@@ -209,13 +226,25 @@ mod tests {
         fs::write(root.path().join(TABLES), format!("{LAYOUT}@ dns\n{{0 rate}}\n")).unwrap();
         let sources_after = |arguments: &str| {
             let run = Run { source: "New.".into(), figures: BTreeMap::new() };
-            let runs = updated_runs(root.path(), Runs::from([(arguments.into(), run)])).unwrap();
-            runs.iter().map(|(name, run)| format!("{name}: {}", run.source)).collect::<Vec<_>>()
+            let runs = updated_runs(root.path(), Runs::from([(arguments.into(), run)]));
+            let source = |(name, run): (String, Run)| format!("{name}: {}", run.source);
+            runs.map(|runs| runs.into_iter().map(source).collect::<Vec<_>>())
         };
 
-        assert_eq!(sources_after("start"), ["start: New."]);
-        assert_eq!(sources_after("dns"), ["dns: New.", "start: A source."]);
-        assert_eq!(sources_after("in no table"), ["start: A source."]);
+        assert_eq!(sources_after("start").unwrap(), ["start: New."]);
+        assert_eq!(sources_after("dns").unwrap(), ["dns: New.", "start: A source."]);
+        assert!(sources_after("typo").unwrap_err().starts_with("no table shows"));
+    }
+
+    #[test]
+    fn table_of_two_builds_says_which_rows_were_measured_again() {
+        let run = |source: &str| Run { source: source.into(), figures: BTreeMap::new() };
+        let runs = |second| Runs::from([("a".into(), run(NEW)), ("b".into(), run(second))]);
+        const NEW: &str = "Measured with a release build of 2.";
+        let table = |second| render_table("@ a\n| a |\n@ b\n| b |", &runs(second)).unwrap();
+
+        assert_eq!(table(NEW), format!("| a |\n| b |\n\n{NEW}"));
+        assert_eq!(table("B is old."), format!("| a |\n| b |\n\n`a`: {NEW}\nB is old."));
     }
 
     #[test]

@@ -8,6 +8,8 @@ use serde_json::Value;
 use super::{Run, Runs};
 use crate::bench::Build;
 
+pub(super) const SOURCE_PREFIX: &str = "Measured with a release build of";
+
 /// An element of the output: a row of a benchmark, or a cluster of the scale benchmark.
 #[derive(Deserialize)]
 struct Entry {
@@ -93,7 +95,7 @@ fn single_release_build(entries: &[Entry]) -> Result<&Build, String> {
 }
 
 fn describe(Build { version, commit, cpu, cores, .. }: &Build) -> String {
-    format!("Measured with a release build of {version} (`{commit}`) on {cores} cores of {cpu}.")
+    format!("{SOURCE_PREFIX} {version} (`{commit}`) on {cores} cores of {cpu}.")
 }
 
 impl Measurement {

@@ -112,12 +112,13 @@ impl Member {
         changes: &[Event],
     ) -> Option<Follower> {
         let cursor = changes.first()?.revision.previous();
-        // A reader that has failed at these changes would fail again.
+        // A watch that left the log at this cursor made no progress there. Rejoining could loop.
         if Arc::strong_count(&self.group) < MIN_WATCHES || self.joined_at == Some(cursor) {
             return None;
         }
-        let has_read = self.read_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < IDLE);
-        let is_busy = has_read || changes.len() > 1;
+        let has_read_recently =
+            self.read_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < IDLE);
+        let is_busy = has_read_recently || changes.len() > 1;
 
         let mut current = lock(&self.group.log);
         let start_reader = || is_busy.then(|| self.start_reader(server, spec, cursor));

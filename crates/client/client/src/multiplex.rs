@@ -178,18 +178,23 @@ pub(crate) struct Subscription {
 
 impl Subscription {
     /// The next part of the watch's body. Cancel safe.
-    pub(crate) async fn read(&mut self, shared: Option<&SharedFrames>) -> Result<Part, WatchError> {
+    pub(crate) async fn read(
+        &mut self,
+        shared: Option<&SharedFrames>,
+    ) -> Result<BodyChunk, WatchError> {
         let part = match (self.data.recv().await.ok_or(WatchError::Closed)?, shared) {
-            (Payload::Plain(text), _) => Part::Text(text),
-            (Payload::Compressed(frame), Some(shared)) => Part::Decoded(shared.decode(&frame)?),
+            (Payload::Plain(text), _) => BodyChunk::Text(text),
+            (Payload::Compressed(frame), Some(shared)) => {
+                BodyChunk::Decoded(shared.decode(&frame)?)
+            }
             (Payload::Compressed(frame), None) => {
-                Part::Text(compression::expand(&frame).map_err(WatchError::Garbled)?)
+                BodyChunk::Text(compression::expand(&frame).map_err(WatchError::Garbled)?)
             }
         };
 
         self.consumed += match &part {
-            Part::Text(text) => text.len(),
-            Part::Decoded(decoded) => decoded.expanded,
+            BodyChunk::Text(text) => text.len(),
+            BodyChunk::Decoded(decoded) => decoded.expanded,
         };
         while self.consumed >= CREDIT {
             self.consumed -= CREDIT;
@@ -200,7 +205,7 @@ impl Subscription {
 }
 
 /// A decompressed payload, or its shared events.
-pub(crate) enum Part {
+pub(crate) enum BodyChunk {
     Text(Bytes),
     Decoded(Arc<Decoded>),
 }

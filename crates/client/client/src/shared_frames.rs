@@ -10,7 +10,7 @@ use knarr_os::sync::lock;
 use crate::stream::Lines;
 use crate::{StreamItem, WatchError, compression};
 
-/// Each holds at most [`compression::MAX_EXPANDED`] bytes of events.
+/// Each holds at most [`compression::MAX_EXPANDED`] bytes of events, which makes 128 MiB in all.
 const MAX_FRAMES: usize = 512;
 
 /// The events of the latest frames, newest first. See

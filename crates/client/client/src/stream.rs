@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use tokio::time::{Duration, Instant, timeout_at};
 
-use crate::multiplex::{Part, Subscription};
+use crate::multiplex::{BodyChunk, Subscription};
 use crate::servers::Current;
 use crate::shared_frames::{Decoded, SharedFrames};
 
@@ -126,8 +126,8 @@ impl Multiplexed {
                 return Ok(item);
             }
             match self.subscription.read(self.shared.as_deref()).await? {
-                Part::Text(text) => self.lines.frame = text,
-                Part::Decoded(decoded) => self.decoded = Some((decoded, 0)),
+                BodyChunk::Text(text) => self.lines.frame = text,
+                BodyChunk::Decoded(decoded) => self.decoded = Some((decoded, 0)),
             }
         }
     }

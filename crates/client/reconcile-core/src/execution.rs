@@ -254,7 +254,7 @@ fn refusal(event: Event, why: &str) -> Event {
 /// resource version.
 ///
 /// # Errors
-/// The response is not JSON, so the write's outcome is unknown.
+/// The response has no resource version and is not JSON, so the write's outcome is unknown.
 pub fn parse_write_response(response: &[u8]) -> Result<Value, ClientError> {
     let version = json::raw(response, &["metadata", "resourceVersion"]);
     let version = version.and_then(|raw| json::parse::<String>(raw).ok());

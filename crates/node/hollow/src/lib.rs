@@ -147,7 +147,7 @@ struct Fleet {
     /// One Event correlator for all nodes, whose keys include the node. One per node would cost
     /// kilobytes per Pod.
     correlator: std::sync::Mutex<knarr_reconcile_core::EventCorrelator>,
-    /// Limits the watches that read a backlog at the same time.
+    /// Limits how many watches with a backlog are in the runtime's queue.
     backlog_turns: Semaphore,
     /// All nodes receive the same compressed frames.
     frames: Arc<SharedFrames>,
