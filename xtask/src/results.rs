@@ -132,7 +132,8 @@ fn render_tables(layouts: &str, runs: &Runs) -> Result<BTreeMap<String, String>,
 fn render_table(layout: &str, runs: &Runs) -> Result<String, String> {
     let mut text = String::new();
     let mut sources = Vec::<(&str, &str)>::new();
-    for section in format!("\n{layout}").split("\n@ ").skip(1) {
+    let layout = format!("\n{layout}");
+    for section in layout.split("\n@ ").skip(1) {
         let (arguments, lines) = section.split_once('\n').unwrap_or((section, ""));
         let command = format!("`cargo xtask bench {arguments}`");
         let run = runs.get(arguments).ok_or(format!("no results of {command}"))?;
