@@ -13,6 +13,7 @@ mod containers;
 mod envtest;
 mod etcd;
 mod failover;
+mod gateway;
 mod group;
 mod history;
 mod idle_writes;
@@ -82,7 +83,11 @@ const BENCHMARKS: &[Benchmark] = &[
         scheduler::scheduler,
     ),
     ("dns", "questions for the addresses of 1,000 Services, beside unbound", dns),
-    ("gateway", "requests from outside, plain and with TLS, beside nginx; route changes", gateway),
+    (
+        "gateway",
+        "requests from outside, plain and with TLS, beside nginx; route changes",
+        gateway::run,
+    ),
     ("autoscaling", "a wake, a step in traffic, and sleeping sites", autoscaling::autoscaling),
     ("quickstart", "the README's first command, with nothing compiled", weight::quickstart),
     // These run last, because they leave mounts, bridges and chains behind.
@@ -498,47 +503,6 @@ fn dns(_: &Site) -> Outcome<Vec<Row>> {
         rows.push(row(&format!("DNS latency, {server}"), "µs", p50 * 1e3, p90 * 1e3));
     }
     Ok(rows)
-}
-
-fn gateway(_: &Site) -> Outcome<Vec<Row>> {
-    let output = Command::new(root().join("target/release/examples/load")).arg("5").output()?;
-    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-
-    let mut rows = Vec::new();
-    let cases = ["http", "https", "http2", "class-nginx", "large-http", "large-https"];
-    for variant in cases.iter().flat_map(|case| ["knarr", "nginx"].map(|it| format!("{it} {case}")))
-    {
-        let lines = text.lines().filter_map(|line| line.strip_prefix(&format!("{variant}: ")));
-        let lines: Vec<&str> = lines.collect();
-        if lines.is_empty() {
-            return Err(format!("no figures: {text}").into());
-        }
-
-        let figures = |word: &str| -> Vec<f64> {
-            let words = lines.iter().map(|line| line.split(' ').skip_while(|it| *it != word));
-            words.filter_map(|mut words| words.nth(1)?.parse().ok()).collect()
-        };
-        let rates = figures("rate").iter().map(|rate| rate / 1e3).collect();
-        rows.push(Row::new(format!("requests, {variant}"), "k/core-s", rates));
-        rows.push(Row::new(format!("p99 of requests, {variant}"), "µs", figures("p99")));
-    }
-
-    rows.extend(route_changes()?);
-    Ok(rows)
-}
-
-fn route_changes() -> Outcome<Vec<Row>> {
-    let output = Command::new(root().join("target/release/examples/route_changes")).output()?;
-    if !output.status.success() {
-        return Err(String::from_utf8_lossy(&output.stderr).into_owned().into());
-    }
-
-    let figures: serde_json::Value = serde_json::from_slice(&output.stdout)?;
-    let row = |name: &str| -> Outcome<Row> {
-        let figure = figures[name].as_f64().ok_or("a figure is missing")?;
-        Ok(Row::new(format!("one of 10,000 routes changed, {name}"), "ms", vec![figure]))
-    };
-    Ok(vec![row("p50")?, row("p99")?, row("max")?.at_most(50.0)])
 }
 
 /// Median and p90 in milliseconds from a line like `crun: p50 5.3ms p90 812.5µs p99 1.2s of 200`.

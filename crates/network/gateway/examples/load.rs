@@ -31,7 +31,7 @@ use tokio_rustls::TlsConnector;
 static ALLOCATOR: knarr_allocator::ByRole = knarr_allocator::ByRole("pod-shim");
 
 const CONNECTIONS: usize = 64;
-const ROUND: Duration = Duration::from_secs(3);
+const ROUND: Duration = Duration::from_secs(1);
 /// The ports of the endpoint, and of HTTP and HTTPS for each proxy.
 const ENDPOINT: u16 = 18000;
 const OURS: [u16; 2] = [18001, 18002];
