@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn ratio_pairs_the_figures_of_one_round_and_case() {
-        let text = "knarr http: rate 10 p99 6\nnginx http: rate 20 p99 2\nknarr https: rate 7 p99 1\n\
+        let text = "knarr http: rate 10 p99 6\nnginx http: rate 20 p99 2\n\
+                    knarr https: rate 7 p99 1\n\
                     knarr http: rate 30 p99 4\nnginx http: rate 40 p99 1\n";
         assert_eq!(ratios(text, "http", "rate").unwrap(), [0.5, 0.75]);
         assert_eq!(ratios(text, "http", "p99").unwrap(), [3.0, 4.0]);
