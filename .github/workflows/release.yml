@@ -30,7 +30,9 @@ jobs:
           - { arch: amd64, runner: ubuntu-24.04 }
           - { arch: arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
-    container: rust:1.100.1-bookworm
+    container:
+      image: rust:1.100.1-bookworm
+      options: --privileged # the benchmark that records the profile creates namespaces
     permissions:
       contents: read
     env:
@@ -44,7 +46,8 @@ jobs:
       - name: Install the tools, and the current glibc
         run: |
           apt-get update
-          apt-get install -y --no-install-recommends libc6-dev ca-certificates python3 rpm
+          apt-get install -y --no-install-recommends libc6-dev ca-certificates python3 rpm iproute2 openssl
+          rustup component add llvm-tools
           git config --global --add safe.directory "$PWD"
       - run: scripts/release --arch "$ARCH" packages
       - run: scripts/release source

@@ -49,6 +49,11 @@ fn release_of_a_given_binary_is_reproducible_and_complete() {
 }
 
 #[test]
+fn release_is_compiled_with_the_profile_that_it_publishes() {
+    alone(|machine| run_script(&machine.path(""), "release_profile.sh", &[]));
+}
+
+#[test]
 fn only_a_release_build_uses_lto_unless_asked() {
     alone(|machine| run_script(&machine.path(""), "lto.sh", &[]));
 }

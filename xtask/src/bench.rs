@@ -194,7 +194,11 @@ fn measure(args: &[String], names: &[&str], dir: PathBuf) -> Outcome<()> {
         rows.iter().for_each(|row| println!("{}", row.line()));
 
         let has_examples = EXAMPLES.iter().any(|(name, ..)| *name == run);
-        let build = if has_examples { build.with_examples() } else { build.clone() };
+        let build = match run {
+            "gateway" => build.of_examples(),
+            _ if has_examples => build.with_examples(),
+            _ => build.clone(),
+        };
         all_rows.extend(rows.iter().map(|row| row.json(run, &build)));
         Ok(())
     };

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use knarr_e2e::alone_within;
+use knarr_e2e::{alone, alone_within};
 
 use super::run_script;
 use crate::stock_host::{Host, LIMIT};
@@ -23,6 +23,11 @@ fn get_script_installs_a_server_and_an_agent_on_a_stock_host() {
             host.run(&format!("bash /run/guest.sh {step}"));
         }
     });
+}
+
+#[test]
+fn recorded_profile_optimises_a_build_reproducibly() {
+    alone(|machine| run_script(&machine.path(""), "pgo.sh", &[]));
 }
 
 /// Runs outside a test machine, because it downloads crates and glibc's source.

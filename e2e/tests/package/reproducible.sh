@@ -9,7 +9,8 @@ home=${CARGO_HOME:-$HOME/.cargo}
 mkdir cargo-home
 [ ! -e "$home/config.toml" ] || cp "$home/config.toml" cargo-home/
 first=$(checkout/scripts/release --arch amd64)
-second=$(CARGO_HOME=$PWD/cargo-home TZ=Asia/Tokyo another/directory/scripts/release --arch amd64)
+second=$(CARGO_HOME=$PWD/cargo-home TZ=Asia/Tokyo another/directory/scripts/release --arch amd64 \
+    --profile "$first/$name.profdata")
 diff -r "$first" "$second"
 tar -xzf "$first/$name.tar.gz"
 refused '' grep -aFo -e "$PWD" -e "$home/" "$name/knarr"

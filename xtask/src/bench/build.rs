@@ -44,9 +44,17 @@ impl Build {
 
     /// For a benchmark that also runs Cargo examples, which get their LTO from the environment.
     pub(super) fn with_examples(&self) -> Self {
-        let is_fat = std::env::var("CARGO_PROFILE_RELEASE_LTO").is_ok_and(|lto| lto == "fat");
-        Self { has_fat_lto: self.has_fat_lto && is_fat, ..self.clone() }
+        Self { has_fat_lto: self.has_fat_lto && examples_have_fat_lto(), ..self.clone() }
     }
+
+    /// For a benchmark that runs only examples. The binary then just names the commit.
+    pub(super) fn of_examples(&self) -> Self {
+        Self { has_fat_lto: examples_have_fat_lto(), ..self.clone() }
+    }
+}
+
+fn examples_have_fat_lto() -> bool {
+    std::env::var("CARGO_PROFILE_RELEASE_LTO").is_ok_and(|lto| lto == "fat")
 }
 
 fn sha256(bytes: &[u8]) -> String {

@@ -65,6 +65,13 @@ impl Process {
         Ok(self.0.wait()?)
     }
 
+    /// Sends a signal, such as `TERM`.
+    pub(super) fn signal(&self, signal: &str) -> Outcome<()> {
+        let command = format!("kill -s {signal} {}", self.id());
+        let sent = Command::new("sh").args(["-c", &command]).status()?;
+        sent.success().then_some(()).ok_or_else(|| format!("failed to send SIG{signal}").into())
+    }
+
     pub(super) fn id(&self) -> u32 {
         self.0.id()
     }

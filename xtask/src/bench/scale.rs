@@ -86,6 +86,11 @@ fn measure(
         results.last_mut().expect("it was added above").phases.push(table);
         save(options, results)?;
     }
+
+    // An instrumented server writes its profile when it exits, so it must not be killed.
+    if std::env::var_os("LLVM_PROFILE_FILE").is_some() {
+        cluster.control_plane.shut_down()?;
+    }
     Ok(())
 }
 

@@ -155,6 +155,17 @@ impl<'a> ControlPlane<'a> {
         Ok(())
     }
 
+    /// Shuts the servers down, and waits until they have exited.
+    pub(super) fn shut_down(&mut self) -> Outcome<()> {
+        for n in 0..self.servers.len() {
+            self.servers[n].process.signal("TERM")?;
+            if !self.servers[n].process.wait()?.success() {
+                return Err(self.log(n as u16).into());
+            }
+        }
+        Ok(())
+    }
+
     /// True once, when the restarted server has become ready.
     pub(super) fn became_ready(&self) -> Outcome<bool> {
         match self.servers[0].ready.try_recv() {

@@ -151,9 +151,7 @@ impl Hollow {
 
     /// Sends a signal, such as `STOP`, to the last zone's process.
     pub(super) fn signal_zone(&self, signal: &str) -> Outcome<()> {
-        let pid = self.members.get(1).ok_or("no zone has its own process")?.process.id();
-        let sent = Command::new("sh").args(["-c", &format!("kill -s {signal} {pid}")]).status()?;
-        sent.success().then_some(()).ok_or_else(|| format!("failed to send SIG{signal}").into())
+        self.members.get(1).ok_or("no zone has its own process")?.process.signal(signal)
     }
 
     /// CPU seconds so far.
