@@ -43,9 +43,11 @@ fn main() {
 RUST
 crate xtask main.rs <<'RUST'
 fn main() {
-    let knarr = std::env::args().skip_while(|word| word != "--knarr").nth(1).unwrap();
+    let flag = |name| std::env::args().skip_while(|word| word != name).nth(1).unwrap();
+    let result = std::env::var("RESULT").unwrap_or("complete".into());
+    std::fs::write(flag("--json"), format!(r#"{{"result": "{result}"}}"#)).unwrap();
     let role = std::env::var_os("IS_KILLED").is_none().then_some("server");
-    assert!(std::process::Command::new(knarr).args(role).status().unwrap().success());
+    assert!(std::process::Command::new(flag("--knarr")).args(role).status().unwrap().success());
 }
 RUST
 printf '[workspace]\nresolver = "3"\nmembers = ["knarr", "xtask"]\n' >first/Cargo.toml
@@ -54,8 +56,12 @@ cp -r "$repository"/{scripts,.cargo} first/
 (cd first && cargo generate-lockfile --quiet --offline)
 cp -r first second
 
+KNARR_PROFILE_MEMORY_GB=9999 refused 'needs 9999 GB' first/scripts/record-profile --check
+export KNARR_PROFILE_MEMORY_GB=0
+RESULT='time limit' refused 'did not complete' first/scripts/record-profile profile
 IS_KILLED=yes refused 'the server has written no profile' first/scripts/record-profile profile
 [ ! -e profile ]
+
 first/scripts/record-profile profile
 grep -aq 7trained profile
 refused '' grep -aq 9untrained profile

@@ -9,7 +9,7 @@ cat >checkout/scripts/record-profile <<'SH'
 SH
 cat >checkout/scripts/build <<SH
 #!/bin/sh
-cp "\$KNARR_PGO" "$PWD/used" && echo "$PWD/stand-in"
+[ -z "\$FAILS" ] && cp "\${KNARR_PGO:-/dev/null}" "$PWD/used" && echo "$PWD/stand-in"
 SH
 git -C checkout -c user.name=test -c user.email= -c commit.gpgsign=false -c gc.auto=0 \
     commit --quiet --all -m 'stand-ins'
@@ -17,9 +17,15 @@ make_stand_in stand-in amd64
 release() { checkout/scripts/release --arch amd64 --out out "$@"; }
 published=out/v$version/$name.profdata
 
+FAILS=yes refused "$name.profdata; remove" release packages
+diff <(echo recorded) checkout/target/release.*/amd64/out/*.profdata
+
 release packages
 diff <(echo recorded) used
 cmp used "$published"
+
+release --no-profile packages
+[[ ! -s used && ! -e $published ]]
 
 echo given >given
 touch "out/v$version/knarr-$version-source.tar.gz"
@@ -28,4 +34,4 @@ cmp given used
 cmp given "$published"
 grep -q " $name.profdata$" "out/v$version/SHA256SUMS"
 
-refused '--profile needs' release --out other --profile given --binary amd64=stand-in
+refused 'need the step packages' release --profile given index
