@@ -19,7 +19,7 @@ use crate::proxy::Refusal;
 use crate::quotas::{Quota, Quotas, Share, Slot};
 
 /// hyper doubles its read buffer whenever a read fills it, so this keeps it at 16 KiB.
-const MAX_READ: usize = (16 << 10) - 1;
+pub(crate) const MAX_READ: usize = (16 << 10) - 1;
 /// The read buffer, and the TLS send buffer, of a connection with a long body.
 pub(crate) const LARGE_BUFFER: usize = 64 << 10;
 /// This many full reads in a row show a long body.

@@ -21,6 +21,7 @@ mod crds;
 mod datagrams;
 mod definitions;
 mod dial;
+mod driver;
 mod dropped_headers;
 mod exchange;
 mod external_auth;

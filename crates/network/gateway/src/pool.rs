@@ -20,14 +20,14 @@ use knarr_os::sync::lock;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, join};
 use tokio::net::TcpStream;
-use tokio::task::AbortHandle;
 
 use crate::admission::{RequestPermit, ResponseState};
 use crate::backend_tls::{Trust, Trusts};
 use crate::body::{Error, RequestBody, TimedBody};
-use crate::buffers::ReadLimit;
+use crate::buffers::{MAX_READ, ReadLimit};
 use crate::client_certificates::Verifiers;
 use crate::dial::Target;
+use crate::driver::Driver;
 use crate::dropped_headers::DroppedHeaders;
 use crate::http_server::MAX_HEADERS;
 use crate::limits::Permit;
@@ -70,7 +70,7 @@ pub(crate) enum Sender {
 
 pub(crate) struct Http1 {
     sender: http1::SendRequest<RequestBody>,
-    task: AbortHandle,
+    driver: Driver,
     /// Whether a response is awaited or unfinished.
     is_busy: bool,
 }
@@ -79,7 +79,7 @@ impl Drop for Http1 {
     fn drop(&mut self) {
         // hyper would first flush, and wait for an endpoint that does not read.
         if self.is_busy {
-            self.task.abort();
+            self.driver.task.abort();
         }
     }
 }
@@ -96,7 +96,7 @@ impl Sender {
                 if let RequestBody::Stream(body, _) = request.body()
                     && let Some(exchange) = &body.exchange
                 {
-                    exchange.set_connection(connection.task.clone());
+                    exchange.set_connection(connection.driver.task.clone());
                 }
                 connection.sender.try_send_request(request).await
             }
@@ -303,8 +303,9 @@ impl Pool {
             .handshake(TokioIo::new(stream))
             .await
             .map_err(failed)?;
-        let task = tokio::spawn(connection.with_upgrades()).abort_handle();
-        Ok(Sender::Http1(Http1 { sender, task, is_busy: false }))
+        // An error reaches the request or the body that it ends.
+        let driver = Driver::spawn(async { drop(connection.with_upgrades().await) });
+        Ok(Sender::Http1(Http1 { sender, driver, is_busy: false }))
     }
 }
 
@@ -356,6 +357,16 @@ impl Answer {
         answer
     }
 
+    /// Reads the next chunk of a long body in the client's task. Only a connection with large reads
+    /// does so, because its charge covers a full queue of chunks.
+    fn read_ahead(&self, last_chunk: usize) {
+        if last_chunk > MAX_READ
+            && let Some((_, _, Sender::Http1(connection))) = &self.lease
+        {
+            connection.driver.advance();
+        }
+    }
+
     fn release(&mut self) {
         if let Some(request_permit) = &self.request_permit {
             request_permit.set_state(ResponseState::Complete);
@@ -379,7 +390,9 @@ impl Body for Answer {
         let polled = self.timed.poll(cx);
         match &polled {
             Poll::Ready(Some(Err(_))) => self.lease = None,
-            Poll::Ready(Some(Ok(frame))) if frame.is_data() && !self.is_end_stream() => {}
+            Poll::Ready(Some(Ok(frame))) if frame.is_data() && !self.is_end_stream() => {
+                self.read_ahead(frame.data_ref().map_or(0, Bytes::len));
+            }
             Poll::Ready(_) => self.release(),
             Poll::Pending => {}
         }
