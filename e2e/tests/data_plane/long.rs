@@ -13,7 +13,7 @@ use super::{assert_follows_the_api, echo, install, processes, until_replaced, up
 #[test]
 fn no_request_fails_across_the_upgrade_from_format_5() {
     alone(|machine| {
-        let release = machine.program("../releases/6aee39f7");
+        let release = machine.program("../releases/0e767edd");
         fs::copy(release, machine.path("knarr")).expect("run scripts/build-releases first");
         let import = format!("images import {} @root", machine.archive("nginx").display());
         let import = machine.command(&import);

@@ -140,6 +140,11 @@ fn running_node_of_format_5_is_upgraded() {
     alone(|machine| upgrade_a_node(machine, "6aee39f7"));
 }
 
+#[test]
+fn running_node_of_release_0_5_is_upgraded() {
+    alone(|machine| upgrade_a_node(machine, "0e767edd"));
+}
+
 /// The shim of 0.4.0 mounts `volatile` overlays, which the kernel refuses after a write error.
 #[test]
 fn shim_of_format_5_starts_containers_after_a_write_error() {
