@@ -34,7 +34,9 @@ impl PublicKeyData for RequesterKey {
 }
 
 /// Verifies the request's signature. Usages and constraints are left for the signer to set.
-pub(crate) fn parse(pem: &str) -> Result<(CertificateParams, RequesterKey), PkiError> {
+///
+/// Also returns all organizations, of which the parameters can hold only the last.
+pub(crate) fn parse(pem: &str) -> Result<(CertificateParams, RequesterKey, Vec<String>), PkiError> {
     let malformed = || PkiError::Material("malformed certificate signing request".into());
     let der = pkcs10::decode_pem(pem).ok_or_else(malformed)?;
     let request = RawRequest::from_der(&der).ok_or_else(malformed)?;
@@ -51,7 +53,7 @@ pub(crate) fn parse(pem: &str) -> Result<(CertificateParams, RequesterKey), PkiE
     let mut params = CertificateParams::default();
     params.distinguished_name = subject(&requested_subject, &approved);
     params.subject_alt_names = alt_names(&request.alt_names().ok_or_else(malformed)?)?;
-    Ok((params, key))
+    Ok((params, key, approved.organizations))
 }
 
 /// `None` if the signature is invalid, or its algorithm is not supported for this key.
@@ -133,11 +135,8 @@ fn subject(requested: &DistinguishedName, approved: &Request) -> DistinguishedNa
         }
     }
 
-    if let [dropped @ .., group] = &approved.organizations[..] {
+    if let Some(group) = approved.organizations.last() {
         subject.push(DnType::OrganizationName, group.as_str());
-        if !dropped.is_empty() {
-            tracing::warn!(?dropped, "a certificate keeps only its request's last organization");
-        }
     }
     if !approved.common_name.is_empty() {
         subject.push(DnType::CommonName, approved.common_name.as_str());

@@ -292,7 +292,6 @@ fn check_request(signer: &Signer, der: &[u8]) -> bool {
 fn check_issued(der: &[u8], mut approved: Request, verified: Option<Signed<'_>>) {
     let (_, issued) = X509Certificate::from_der(der).unwrap();
     let read = certificate_identity(&issued).unwrap();
-    approved.organizations = Vec::from_iter(approved.organizations.pop());
     approved.other_names = approved.other_names.min(read.other_names);
     assert_eq!(read, approved);
     assert!(!issued.is_ca());

@@ -335,3 +335,14 @@ proptest! {
         prop_assert!(present(&root, unchecked(&der, &openssl("").key), &TLS13).is_err());
     }
 }
+
+#[test]
+fn issued_certificate_has_all_groups_of_its_request() {
+    let root = Issued::self_signed(ca("root")).signed(&[]);
+    let request = include_str!("openssl/three-groups.csr");
+    let signer = knarr_pki::Signer::of_ca(&root).unwrap();
+    let issued = signer.sign(request, knarr_pki::Usage::Client, std::time::Duration::from_hours(1));
+
+    let (user, groups) = as_client(&root.certificate, &openssl(&issued.unwrap())).unwrap();
+    assert_eq!((user.as_str(), groups.join(" ").as_str()), ("jane", "dev ops oncall"));
+}
