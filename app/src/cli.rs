@@ -313,7 +313,6 @@ fn configure_process(command: &Command, completed: &Completed) {
     }
     tls_flags(command).apply();
 
-    // This comes after the log file is opened, which keeps the caller's mask.
     if matches!(command, Command::Up(_) | Command::Agent(_) | Command::Kubelet(_)) {
         umask::reset();
     }
@@ -389,7 +388,7 @@ fn prepare_cluster(cli: &mut Cli, completed: &mut Completed) -> Result<(), Fatal
         if selection::is_rootless() {
             knarr_rootless::Machine::new(&flags.node.root_dir).check_root()?;
         }
-        flags.check_mounts(start.remembered.as_ref())?.iter().for_each(print);
+        flags.check_mounts(&start.remembered)?.iter().for_each(print);
     }
 
     let allocated = start.prepare(flags)?;
@@ -400,7 +399,6 @@ fn prepare_cluster(cli: &mut Cli, completed: &mut Completed) -> Result<(), Fatal
 
     if let Command::Up(flags) = &mut cli.command {
         flags.remembered = start.remembered;
-        flags.last_flags = start.last_flags;
     }
     Ok(())
 }
@@ -461,22 +459,22 @@ fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
         Command::Kubectl(flags) => kubectl::refuse(&flags),
         Command::Status(flags) => status::run(&flags),
         Command::Kubeconfig(flags) => kubeconfig::run(&flags),
-        Command::Sites(flags) => process::run_interruptible(sites::run(flags)),
-        Command::Why(flags) => process::run_interruptible(why::run(flags)),
-        Command::Trace(flags) => process::run_interruptible(trace::run(flags)),
-        Command::History(flags) => process::run_interruptible(history::run(flags)),
+        Command::Sites(flags) => process::run_command(sites::run(flags)),
+        Command::Why(flags) => process::run_command(why::run(flags)),
+        Command::Trace(flags) => process::run_command(trace::run(flags)),
+        Command::History(flags) => process::run_command(history::run(flags)),
         Command::Plan(flags) => plan::run(&flags),
-        Command::Undo(flags) => undo::run(&flags),
+        Command::Undo(flags) => process::run_command(undo::run(&flags)),
         Command::Dashboard(flags) => process::run(|shutdown| dashboard::run(flags, shutdown)),
-        Command::Down(flags) => process::run(|_| down::run(flags)),
-        Command::Reset(flags) => process::run(|_| reset::run(flags)),
+        Command::Down(flags) => process::run_command(down::run(flags)),
+        Command::Reset(flags) => process::run_command(reset::run(flags)),
         Command::Check(flags) => check::run(flags, &invocation::Parser { config }),
         Command::Certificate(flags) => certificate::run(&flags),
-        Command::Encryption(flags) => process::run(|_| encryption::run(flags)),
-        Command::Manifests(flags) => process::run_interruptible(manifests::run(flags)),
-        Command::Volumes(flags) => process::run_interruptible(volumes::run(flags)),
+        Command::Encryption(flags) => process::run_command(encryption::run(flags)),
+        Command::Manifests(flags) => process::run_command(manifests::run(flags)),
+        Command::Volumes(flags) => process::run_command(volumes::run(flags)),
         Command::Import(flags) => knarr_import::run(flags, Cli::command()),
-        Command::Token(flags) => process::run_interruptible(token::run(flags)),
+        Command::Token(flags) => process::run_command(token::run(flags)),
         Command::Images(flags) => {
             // `docker save` would not work in the user namespace.
             let sources = images::open_sources(&flags)?;
@@ -492,7 +490,7 @@ fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
         Command::Upgrade(flags) => upgrade::run(&flags),
         Command::Store(flags) => store::run(flags),
         Command::SupportBundle(flags) => {
-            process::run(|_| support_bundle::run(flags, Cli::command()))
+            process::run_command(support_bundle::run(flags, Cli::command()))
         }
         Command::Version(flags) => version::run(&flags),
         Command::Completion(flags) => completion::run(&flags, Cli::command()),

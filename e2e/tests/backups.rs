@@ -296,7 +296,8 @@ fn node_keeps_a_bound_volume_that_it_is_asked_to_remove() {
         assert!(rows.exists());
         second.end(Signal::TERM);
 
-        let _third = machine.up();
+        let third = machine.start(&format!("{UP} --forget controllers"));
+        third.line("Ready", |line| line.starts_with("Ready"));
         eventually(PATIENCE, "the request is withdrawn", || {
             !machine.kubectl("get nodes -o yaml").contains(&format!("released: {volume}"))
         });

@@ -371,3 +371,44 @@ fn sigkill_during_network_setup_leaves_no_pod_without_a_network_and_no_address_i
         assert_eq!(std::fs::read_dir(addresses).unwrap().count(), 1);
     });
 }
+
+#[test]
+fn ctrl_c_ends_a_command_at_its_prompt() {
+    const TYPE_CTRL_C: &str = "import os, pty, sys
+pid, terminal = pty.fork()
+if pid == 0: os.execv(sys.argv[1], sys.argv[1:])
+seen = b''
+while b'[y/N]' not in seen: seen += os.read(terminal, 1000)
+os.write(terminal, b'\\x03y\\n')
+print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))";
+
+    alone(|machine| {
+        let _server = machine.server();
+        let reset = machine.command("reset @data @root");
+        let mut python = Command::new("/usr/bin/python3");
+        python.args(["-c", TYPE_CTRL_C]).arg(reset.get_program()).args(reset.get_args());
+
+        assert_eq!(Outcome::of(&mut python).success(), "-2\n");
+        machine.kubectl("get namespace default");
+    });
+}
+
+#[test]
+fn failed_command_does_not_show_the_secret_that_it_expands() {
+    alone(|machine| {
+        let up = machine.up();
+        machine.import("busybox");
+        machine.kubectl("create secret generic s --from-literal WORD=hunter2");
+        machine.apply(
+            "{apiVersion: v1, kind: Pod, metadata: {name: p}, spec: {restartPolicy: Never,
+              containers: [{name: c, image: 'busybox:1', imagePullPolicy: Never,
+                command: ['$(WORD)'], envFrom: [{secretRef: {name: s}}]}]}}",
+        );
+        machine.wait("pod/p", "jsonpath={.status.phase}=Failed");
+        eventually(PATIENCE, "the Event", || machine.kubectl("events").contains("exec: "));
+
+        for text in [up.output(), machine.kubectl("get pods,events -o yaml")] {
+            assert!(!text.contains("hunter2"), "{text}");
+        }
+    });
+}

@@ -120,9 +120,11 @@ fn runtime_is_not_switched_while_its_pods_run() {
         eventually(PATIENCE, "containerd runs the Pod", || container().starts_with("containerd:"));
         up.end(Signal::TERM);
 
-        assert_refused(UP, &containerd.endpoint());
+        let embedded = format!("{UP} --forget container-runtime-endpoint");
+        assert_refused(&embedded, &containerd.endpoint());
         machine.knarr("down --stop-containers @data @root").success();
-        let _up = machine.up();
+        let up = machine.start(&embedded);
+        up.line("Ready", |line| line.starts_with("Ready"));
         eventually(PATIENCE, "the built-in runtime runs the Pod", || {
             let id = container();
             !id.is_empty() && !id.starts_with("containerd:")

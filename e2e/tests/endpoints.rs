@@ -280,7 +280,7 @@ fn three_local_servers_survive_the_loss_of_the_leader() {
         assert!(running.end(Signal::INT).success(), "a stop is no error");
         let status = machine.knarr("status @data @root").failure();
         assert!(status.contains("not running"), "{status}");
-        let refused = machine.knarr("up @data @root").failure();
+        let refused = machine.knarr("up @data @root --forget all").failure();
         assert!(refused.contains("start it with --servers 3"), "{refused}");
         machine.knarr("reset --yes @data @root").success();
         machine.assert_as_before();

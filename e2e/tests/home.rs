@@ -445,7 +445,7 @@ fn node_certificate_renewal_waits_for_the_api_server() {
 }
 
 #[test]
-fn restart_keeps_the_namespace_and_warns_of_dropped_flags_and_unapplied_labels() {
+fn restart_keeps_the_namespace_and_the_flags_and_warns_of_unapplied_labels() {
     alone(|machine| {
         let up = |flags: &str| machine.knarr(&format!("{UP} --detach {flags}"));
         let first = up("--max-pods 50 --node-labels disk=ssd");
@@ -455,9 +455,12 @@ fn restart_keeps_the_namespace_and_warns_of_dropped_flags_and_unapplied_labels()
         machine.knarr("down @data @root").success();
 
         let second = up("--node-labels disk=ssd,rack=7");
-        assert!(second.err.contains("flags of the previous one: --max-pods=50;"), "{second}");
+        assert!(second.err.contains("remembered flags --max-pods=50"), "{second}");
         assert!(second.err.contains("already registered") && second.err.contains(" rack=7`"));
         second.success();
+        assert_eq!(machine.value("node/node-1", ".status.capacity.pods"), "50");
+        let log = fs::metadata(machine.path("root/var/log/knarr.log")).unwrap();
+        assert_eq!(std::os::unix::fs::MetadataExt::mode(&log) & 0o777, 0o600);
         assert!(machine.kubectl("config view --minify").contains("namespace: shop"));
         machine.knarr("down @data @root").success();
     });

@@ -536,7 +536,7 @@ fn image_archives_are_imported_at_startup_and_when_added() {
 
         // A restart retries only the failed imports.
         up.end(Signal::TERM);
-        let up = machine.start(UP);
+        let up = machine.start(&format!("{UP} --forget nodes"));
         up.line("Ready", |line| line.starts_with("Ready"));
         up.until_output("failed to import an image archive", 1);
         let read = up.output().matches("importing an image archive").count();

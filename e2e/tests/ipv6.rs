@@ -110,7 +110,7 @@ fn existing_cluster_is_warned_and_does_not_start_to_listen_on_ipv6() {
         add_ipv6();
         up(machine, &format!("{IPV6_ONLY} --advertise-address 198.51.100.10")).end(Signal::TERM);
 
-        let up = up(machine, IPV6_FIRST);
+        let up = up(machine, &format!("{IPV6_FIRST} --forget all"));
         up.until_output("Pods cannot reach the API server", 1);
         up.until_output("10.43.0.0/16 has no effect", 1);
         up.until_output("changing the nodes' clusterCIDRs", 1);
@@ -124,6 +124,7 @@ fn existing_cluster_on_an_ipv6_only_machine_is_warned() {
         add_ipv6();
         sh("ip -4 address flush dev uplink");
         up(machine, &format!("{IPV6_ONLY} --bind-address 127.0.0.1")).end(Signal::TERM);
-        up(machine, IPV6_ONLY).until_output("Pods cannot reach the API server", 1);
+        let up = up(machine, &format!("{IPV6_ONLY} --forget all"));
+        up.until_output("Pods cannot reach the API server", 1);
     });
 }

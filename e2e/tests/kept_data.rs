@@ -164,6 +164,9 @@ fn reset_removes_a_kept_volume_on_another_disk_only_along_with_the_cluster() {
         reset();
         assert!(volume.exists());
 
+        machine.knarr("reset --yes --purge @data @root").success();
+        assert!(volume.exists());
+
         machine.server().end(Signal::TERM);
         reset();
         assert!(!volume.exists());

@@ -112,7 +112,7 @@ fn guaranteed_container_gets_an_exclusive_cpu() {
 
         // The agent refuses to start with a policy that differs from the checkpoint.
         assert!(node.end(Signal::TERM).success());
-        let mut refused = machine.start(UP);
+        let mut refused = machine.start(&format!("{UP} --forget all"));
         refused.until_output("differs from state checkpoint policy", 1);
         assert!(refused.end(Signal::TERM).success());
 
@@ -172,5 +172,38 @@ fn system_reserved_cgroup_limits_are_enforced() {
         assert_eq!(group.limit(["memory.max", "memory.limit_in_bytes"]), (64 << 20).to_string());
         // 500m are 512 shares, or a weight of 20.
         assert!(["512", "20"].contains(&&*group.limit(["cpu.weight", "cpu.shares"])));
+    });
+}
+
+/// The node's capacity minus its allocatable memory, in bytes.
+pub(crate) fn withheld_memory(machine: &Machine) -> u64 {
+    let [capacity, allocatable] = ["capacity", "allocatable"].map(|field| {
+        let amount = machine.value("node/node-1", &format!(".status.{field}.memory"));
+        let (number, unit) = amount.split_at(amount.len() - 2);
+        number.parse::<u64>().unwrap() << (10 * (1 + "KMG".find(&unit[..1]).unwrap()))
+    });
+    capacity - allocatable
+}
+
+#[test]
+fn new_node_reserves_memory_and_limits_the_processes_of_a_pod() {
+    alone(|machine| {
+        let _up = machine.up();
+        // The eviction threshold is 100 MiB.
+        assert!(withheld_memory(machine) >= (100 + 64) << 20);
+
+        machine.import("busybox");
+        machine.apply(&pod("p", ""));
+        machine.wait("pod/p", "condition=Ready");
+        let uid = machine.value("pod/p", ".metadata.uid");
+        let mut find = std::process::Command::new("find");
+        find.args([
+            "/sys/fs/cgroup",
+            "-ignore_readdir_race",
+            "-path",
+            &format!("*pod{uid}/pids.max"),
+        ]);
+        let file = knarr_e2e::Outcome::of(&mut find).out;
+        assert_eq!(fs::read_to_string(file.trim()).unwrap(), "4096\n");
     });
 }

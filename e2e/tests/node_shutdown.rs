@@ -146,3 +146,72 @@ fn shutdown_stops_containers_while_knarr_restarts() {
         machine.wait("pod/usual", &format!("jsonpath={exit_code}=143"));
     });
 }
+
+/// A Pod that records the steps of its stop in a file of the host, and saves for some seconds.
+fn database(machine: &Machine, saves_for: u32) -> String {
+    let dir = machine.path("");
+    format!(
+        "apiVersion: v1
+kind: Pod
+metadata: {{name: db}}
+spec:
+  terminationGracePeriodSeconds: 50
+  volumes: [{{name: v, hostPath: {{path: {dir:?}}}}}]
+  initContainers:
+  - name: proxy
+    restartPolicy: Always
+    image: busybox:1
+    imagePullPolicy: Never
+    volumeMounts: [{{name: v, mountPath: /v}}]
+    command: [sh, -c, 'trap \"echo sidecar >>/v/steps; exit\" TERM; sleep 1000 & wait']
+  containers:
+  - name: db
+    image: busybox:1
+    imagePullPolicy: Never
+    volumeMounts: [{{name: v, mountPath: /v}}]
+    lifecycle: {{preStop: {{exec: {{command: [sh, -c, 'echo hook >>/v/steps']}}}}}}
+    command:
+    - sh
+    - -c
+    - trap 'sleep {saves_for}; echo saved >>/v/steps; exit' TERM; echo up >/v/steps; sleep 1000 & wait
+"
+    )
+}
+
+/// Returns the steps that the Pod has recorded after these commands.
+fn steps_after(machine: &Machine, saves_for: u32, commands: &[&str]) -> String {
+    let steps = || fs::read_to_string(machine.path("steps")).unwrap_or_default();
+    let _up = machine.up();
+    machine.import("busybox");
+    machine.apply(&database(machine, saves_for));
+    machine.wait("pod/db", "condition=Ready");
+    eventually(PATIENCE, "the Pod has its handler", || steps() == "up\n");
+
+    for command in commands {
+        Outcome::of(&mut machine.command(&format!("{command} @data @root"))).success();
+    }
+    assert_eq!(machine.shims(), 0);
+    steps().replace('\n', " ")
+}
+
+#[test]
+fn stopping_containers_honours_hooks_and_a_long_grace_period() {
+    alone(|machine| {
+        assert_eq!(steps_after(machine, 33, &["down --stop-containers"]), "up hook saved sidecar ");
+    });
+}
+
+#[test]
+fn stopping_containers_honours_hooks_without_a_running_kubelet() {
+    alone(|machine| {
+        let steps = steps_after(machine, 1, &["down", "down --stop-containers"]);
+        assert_eq!(steps, "up hook saved sidecar ");
+    });
+}
+
+#[test]
+fn forced_stop_kills_containers() {
+    alone(|machine| {
+        assert_eq!(steps_after(machine, 1, &["down --stop-containers --force"]), "up ")
+    });
+}

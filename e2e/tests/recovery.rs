@@ -82,7 +82,10 @@ fn servers_returning_after_force_new_cluster_join_the_new_epoch() {
         says(&dry, "Its log ends at term");
         says(&dry, "Dry run: nothing was changed");
         assert!(dry.wait().success());
-        let mut c = ready(server(machine, 2, "--force-new-cluster"));
+        let mut unconfirmed = server(machine, 2, "--force-new-cluster");
+        says(&unconfirmed, "use --force-new-cluster=yes");
+        assert!(!unconfirmed.wait().success());
+        let mut c = ready(server(machine, 2, "--force-new-cluster=yes"));
         c.until_output("To undo it", 1);
         kubectl(machine, 2, "create configmap forced").success();
 
@@ -188,7 +191,7 @@ fn members_follow_new_addresses_and_never_merge_with_a_restored_store() {
         says(&start(0, ports), "stop any old members");
         says(&member(machine, 0, ports, "--force-new-cluster"), "still accepts connections");
         drop(m1);
-        let _m0 = ready(member(machine, 0, ports, "--force-new-cluster"));
+        let _m0 = ready(member(machine, 0, ports, "--force-new-cluster=yes"));
         let m1 = start(1, ports);
         sites_say(
             machine,
@@ -315,7 +318,7 @@ fn server_without_quorum_stops_cleanly_and_a_superseded_one_says_so() {
         says(&waiting, "waiting for quorum");
         assert!(waiting.end(Signal::TERM).success(), "{}", waiting.output());
 
-        let _b = ready(server(machine, 1, "--force-new-cluster"));
+        let _b = ready(server(machine, 1, "--force-new-cluster=yes"));
         let mut old = server(machine, 0, "");
         says(&old, "this server is superseded");
         assert!(!old.wait().success());

@@ -477,3 +477,40 @@ fn recreated_default_classes_do_not_displace_those_of_the_user() {
         assert!(!recreated.contains("is-default-class"), "{recreated}");
     });
 }
+
+#[test]
+fn reset_keeps_backups_and_retained_volumes_until_a_purge() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.import("busybox");
+        let [retained, deleted] = ["retained", "deleted"].map(|name| {
+            machine.apply(&claim_and_pod(name, "accessModes: [ReadWriteOnce]"));
+            machine.wait(&format!("pod/{name}"), "condition=Ready");
+            machine.value(&format!("pvc/{name}"), ".spec.volumeName")
+        });
+        let patch = r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#;
+        machine.kubectl(&format!("patch pv {retained} -p {patch}"));
+        let [retained, deleted] =
+            [retained, deleted].map(|it| machine.path("root/var/lib/knarr/volumes").join(it));
+        fs::write(retained.join("rows"), "42").unwrap();
+        fs::create_dir_all(machine.path("data/backups")).unwrap();
+        machine.knarr("backup @data/backups/first @data @root").success();
+
+        let preview = machine.knarr("reset --dry-run @data @root").success();
+        assert!(preview.contains(" 1 local volume "), "{preview}");
+        // The second reset has no store to tell the policy.
+        for _ in 0..2 {
+            let output = machine.knarr("reset --yes @data @root").success();
+            assert!(
+                output.contains(&format!("Kept the volume {}", retained.display())),
+                "{output}"
+            );
+            assert_eq!(fs::read_to_string(retained.join("rows")).unwrap(), "42");
+            assert!(!deleted.exists() && !machine.path("data/pki").exists());
+            machine.knarr("restore --check @data/backups/first").success();
+        }
+
+        machine.knarr("reset --yes --purge @data @root").success();
+        assert!(!retained.exists() && !machine.path("data").exists());
+    });
+}

@@ -66,8 +66,9 @@ fn delete_and_undo(machine: &Machine, install: fn(&Machine, &str), node: Node) {
         assert!(stuck.contains("still terminating"), "{stuck}");
         machine.kubectl("delete pods --all -n shop --force");
     }
-    let output = machine.knarr(&format!("{UNDO_SHOP} --yes")).success();
-    assert!(node == Node::On || output.contains("Restored, but not ready yet."), "{output}");
+    let output = machine.knarr(&format!("{UNDO_SHOP} --yes"));
+    assert_eq!(output.status.success(), node == Node::On, "{output}");
+    assert!(node == Node::On || output.out.contains("Restored, but not ready yet."), "{output}");
     let _restarted = (node == Node::Off).then(|| start_agent(machine, THRESHOLD));
 
     wait_until_serving(machine);

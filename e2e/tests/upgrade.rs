@@ -13,6 +13,8 @@ use std::process::Command;
 use knarr_e2e::{Machine, Outcome, Running, alone};
 use rustix::process::Signal;
 
+use crate::node_resources::withheld_memory;
+
 /// A command line that every release accepts. Fixtures grow older than any default retention.
 const UP: &str = "up @data @root @kubeconfig --node-name node-1 --history-retention 876000h";
 
@@ -63,7 +65,7 @@ fn opens_the_state_of(machine: &Machine, release: &str) {
     }
 
     // Only a cluster that 0.4.0 or later created keeps deleted volumes by default.
-    let kept_before = if release == "6aee39f7" { "true" } else { "" };
+    let kept_before = if ["6aee39f7", "0e767edd"].contains(&release) { "true" } else { "" };
 
     machine.knarr("check upgrade @data @root").success();
     machine.import("busybox");
@@ -74,6 +76,8 @@ fn opens_the_state_of(machine: &Machine, release: &str) {
     machine.wait("pod/batch", "jsonpath={.status.phase}=Failed");
     assert_objects_work(machine);
     assert_eq!(keep_deleted(machine), kept_before);
+    // Only the eviction threshold is withheld: Pods that fit before still do.
+    assert_eq!(withheld_memory(machine), 100 << 20);
     let log = up.output();
     assert!(
         !log.contains("cannot be read")
@@ -108,6 +112,11 @@ fn state_of_format_4_is_opened() {
 #[test]
 fn state_of_format_5_is_opened() {
     alone(|machine| opens_the_state_of(machine, "6aee39f7"));
+}
+
+#[test]
+fn state_of_release_0_5_is_opened() {
+    alone(|machine| opens_the_state_of(machine, "0e767edd"));
 }
 
 #[test]

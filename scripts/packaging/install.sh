@@ -106,9 +106,9 @@ uninstall() {
     done
     if [ -z "${DESTDIR:-}" ] && [ -x "$to/bin/knarr" ]; then
         if [ "${1:-}" = --purge ]; then
-            each_cluster "$to/bin/knarr" reset --yes
+            each_cluster "$to/bin/knarr" reset --yes --purge
         else
-            each_cluster "$to/bin/knarr" down --drain
+            each_cluster "$to/bin/knarr" down --stop-containers
         fi
     fi
     if [ "$(readlink "$to/bin/kubectl")" = knarr ]; then rm "$to/bin/kubectl"; fi

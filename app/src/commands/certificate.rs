@@ -54,7 +54,7 @@ pub(crate) struct CertificateCheckFlags {
 pub(crate) fn run(flags: &CertificateFlags) -> Result<(), Fatal> {
     match &flags.command {
         CertificateCommand::Check(flags) => check(flags),
-        CertificateCommand::RotateCa(flags) => process::run(|_| rotate::run(flags)),
+        CertificateCommand::RotateCa(flags) => process::run_command(rotate::run(flags)),
     }
 }
 

@@ -48,7 +48,11 @@ pub(crate) enum CheckCommand {
 
 pub(crate) fn run(flags: CheckFlags, parser: &dyn CommandLines) -> Result<(), Fatal> {
     match flags.command {
-        CheckCommand::Host(flags) => process::run(|_| host::run(flags)),
+        CheckCommand::Host(flags) => {
+            // Its probes create cgroups, links and mounts, which must not be left behind.
+            let _step = knarr_process::interrupt::AtomicStep::begin()?;
+            process::run_command(host::run(flags))
+        }
         CheckCommand::Network(flags) => process::run(|shutdown| network::run(flags, shutdown)),
         CheckCommand::Probe(flags) => network::run_probe(&flags),
         CheckCommand::Security(flags) => security::run(&flags, parser),

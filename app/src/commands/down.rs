@@ -1,7 +1,9 @@
 //! `knarr down`: stops a cluster's processes, and optionally its containers.
 
+use std::io::IsTerminal as _;
+
 use knarr_config::instance::InstanceFlags;
-use knarr_local_cluster::instance::{nodes, stop, stop_containers};
+use knarr_local_cluster::instance::{nodes, remove_containers, stop, stop_with_pods};
 use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
 use knarr_process::selection::is_rootless;
@@ -14,17 +16,30 @@ pub(crate) struct DownFlags {
     pub(crate) place: InstanceFlags,
     /// Also stop and remove all containers.
     ///
-    /// Pods are not evicted; use `kubectl drain` for that.
+    /// Pods stop as at a shutdown of the machine, with their hooks and grace periods. They are not
+    /// evicted; use `kubectl drain` for that.
     #[arg(long, alias = "drain")]
     pub(crate) stop_containers: bool,
+    /// With --stop-containers, kill them at once. Data that they have not saved is lost.
+    #[arg(long, requires = "stop_containers")]
+    force: bool,
 }
 
 /// Stops knarr; with `--stop-containers` its containers too.
 pub(crate) async fn run(flags: DownFlags) -> Result<(), Fatal> {
-    let stopped = stop(&flags.place)?;
-    let machine = Machine::new(&flags.place.root_dir);
     let nodes = nodes(&flags.place);
     let has_pods = || nodes.iter().any(|(_, node)| has_sandboxes(node));
+    let stopped = if flags.stop_containers && !flags.force {
+        if has_pods() && std::io::stderr().is_terminal() {
+            eprintln!("Stopping Pods within their grace periods …");
+        }
+        let remedy = |error| Fatal(format!("{error}; --force kills the containers"));
+        stop_with_pods(&flags.place).await.map_err(remedy)?
+    } else {
+        stop(&flags.place)?
+    };
+
+    let machine = Machine::new(&flags.place.root_dir);
     if machine.exists() && (flags.stop_containers || !has_pods()) {
         machine.stop()?;
     }
@@ -34,7 +49,7 @@ pub(crate) async fn run(flags: DownFlags) -> Result<(), Fatal> {
         // Rootless containers have ended with their machine.
         if !machine.exists() && !is_rootless() {
             for (_, node) in &nodes {
-                stop_containers(node).await?;
+                remove_containers(node).await?;
             }
         }
         println!("Stopped knarr and all containers.");

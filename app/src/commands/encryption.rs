@@ -20,6 +20,7 @@ use knarr_kubeconfig::Kubeconfig;
 use knarr_network_api_core::traffic;
 use knarr_process::confirm::{ConfirmFlags, Unattended};
 use knarr_process::fatal::Fatal;
+use knarr_process::interrupt::AtomicStep;
 use knarr_process::parse::read_file;
 use knarr_yaml_core::Document;
 
@@ -134,8 +135,7 @@ impl Keys {
 
         // Every server must be able to read with the new key before any writes with it.
         self.wait_for_servers(RELOAD_TIMEOUT, "rotate").await?;
-        self.edit(rotation::promote)?;
-        self.cluster.replace_server_tokens().await?;
+        self.edit_with_tokens(rotation::promote).await?;
         self.rewrite("rewrite").await?;
 
         println!(
@@ -184,12 +184,18 @@ impl Keys {
         if confirm.confirm(&effect, Unattended::Refuse)? {
             self.rewrite("prune").await?;
             self.refuse_absent().await?;
-            self.edit(rotation::prune)?;
-            self.cluster.replace_server_tokens().await?;
+            self.edit_with_tokens(rotation::prune).await?;
             self.wait_for_servers(RELOAD_TIMEOUT, "status").await?;
             println!("Deleted the keys {}.", old_keys.join(", "));
         }
         Ok(())
+    }
+
+    /// As [`Self::edit`], and replaces the server tokens, which hand the keys to new servers.
+    async fn edit_with_tokens(&mut self, change: impl FnOnce(&mut Value)) -> Result<(), Fatal> {
+        let _step = AtomicStep::begin()?;
+        self.edit(change)?;
+        self.cluster.replace_server_tokens().await
     }
 
     /// Changes the file, and its copies in the child servers of `up --servers`.
@@ -217,6 +223,7 @@ impl Keys {
         }
         files.push(self.file.clone());
 
+        let _step = AtomicStep::begin()?;
         for file in files {
             let file = std::fs::canonicalize(file)?;
             let owner = rustix::fs::stat(&file)?;

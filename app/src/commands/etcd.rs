@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use knarr_components::etcd::{list, listen, listen_and_serve};
+use knarr_components::migrations;
 use knarr_components::{recovery, witness};
 use knarr_config::etcd::{EtcdFlags, MetricsLevel};
 use knarr_etcd::{ETCD_VERSION, EtcdConfig, EtcdServer, serve_pages};
@@ -47,7 +48,7 @@ async fn run_witness(
     data: &Path,
     shutdown: ShutdownSignal,
 ) -> Result<(), Fatal> {
-    state_format::write(data)?;
+    migrations::migrate_directory(data)?;
     let superseded = member.take_superseded(data)?;
     member.persist_site(data, Owner::Nobody);
 
@@ -67,7 +68,7 @@ async fn run_member(
 ) -> Result<(), Fatal> {
     let opened = unless_shutdown(shutdown.clone(), open_store(flags, member, data)).await;
     let Some(mut joined) = opened.transpose()? else { return Ok(()) };
-    state_format::write(data)?;
+    migrations::migrate_directory(data)?;
 
     let store = joined.store.clone();
     let tls = flags.tls.keeper(data)?;

@@ -1,4 +1,6 @@
-//! `knarr reset`: stops a cluster and removes everything that it created, and nothing else.
+//! `knarr reset`: stops a cluster and removes what it created, except backups and retained volumes.
+
+mod retained;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,9 +8,12 @@ use std::path::{Path, PathBuf};
 use knarr_config::container_runtime::cni_config;
 use knarr_config::instance::InstanceFlags;
 use knarr_config::named_clusters::KIND_MARKER;
+use knarr_config::remembered::Remembered;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kubelet::{DISK_CHECK_FILE, kept_volume_dirs, remove_kept_volumes};
-use knarr_local_cluster::instance::{nodes, pid_dirs, require_access, stop, stop_containers};
+use knarr_local_cluster::instance::{
+    nodes, pid_dirs, remove_containers, require_access, stop, stop_with_pods,
+};
 use knarr_net::Network;
 use knarr_os::paths::NodePaths;
 use knarr_pod_routes_core::RoutePlan;
@@ -22,6 +27,8 @@ use knarr_store::group::{Owner, owner};
 use knarr_store::{OpenError, ReadDisk, RealDisk};
 use tracing::warn;
 
+use self::retained::Retained;
+
 /// Flags of `knarr reset`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ResetFlags {
@@ -29,15 +36,42 @@ pub(crate) struct ResetFlags {
     pub(crate) place: InstanceFlags,
     #[command(flatten)]
     confirm: ConfirmFlags,
+    /// Also remove the backups in the data directory and all local volumes on the main disk.
+    ///
+    /// Pods get no time to stop. `knarr delete cluster` implies this for a local cluster.
+    #[arg(long)]
+    purge: bool,
+    /// Directory of scheduled backups to keep, besides DATA_DIR/backups.
+    #[arg(long, value_name = "DIR")]
+    backup_dir: Option<PathBuf>,
     /// Marks `knarr delete cluster`.
     #[arg(long, hide = true)]
     kind_syntax: bool,
 }
 
+impl ResetFlags {
+    fn is_purge(&self) -> bool {
+        let is_disposable = || {
+            Remembered::read(&self.place.data_dir)
+                .is_ok_and(|it| it.is_some_and(|it| it.is_disposable))
+        };
+        let is_local = || self.place.name.is_some() || is_rootless() || is_disposable();
+        self.purge || self.kind_syntax && is_local()
+    }
+
+    fn retained(&self) -> Result<Retained, Fatal> {
+        match self.is_purge() {
+            true => Ok(Retained::default()),
+            false => Retained::find(&self.place, self.backup_dir.as_deref()),
+        }
+    }
+}
+
 /// Follows the effect while there is still time to act on it.
 const BACKUP_ADVICE: &str =
-    "\nOnly a backup can undo it: `knarr backup --volumes` before, `knarr restore` after.";
-/// Marks a directory whose removal has begun, so that an interrupted reset can be repeated.
+    "\nOnly a backup can undo it: `knarr backup` before, `knarr restore` after.";
+/// Marks a directory whose removal has begun, so that an interrupted reset can be repeated. It
+/// stays beside retained files.
 const TOMBSTONE: &str = ".knarr-reset";
 /// The files by which a repeated `knarr reset` or `kind delete` recognizes the directory.
 const REMOVED_LAST: [&str; 2] = [TOMBSTONE, KIND_MARKER];
@@ -76,7 +110,7 @@ fn has_any(dir: &Path, names: &[&str]) -> bool {
     names.iter().any(|name| dir.join(name).exists())
 }
 
-/// Stops everything and removes all that this instance made.
+/// Stops everything and removes what this instance made.
 pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
     let place = &flags.place;
     let node = NodePaths::new(&place.root_dir);
@@ -94,8 +128,9 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
     }
 
     let advice = if flags.confirm.yes { "" } else { BACKUP_ADVICE };
+    let retained = flags.retained()?;
     let effect = match exists {
-        true => effect(place, &node) + advice,
+        true => effect(place, &node, &retained) + advice,
         false => format!(
             "There is no cluster in {}. This removes any links, packet rules and logs left by one.",
             place.data_dir.display()
@@ -105,17 +140,36 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
         return Ok(());
     }
 
-    stop(place)?;
+    // Pods get their grace periods if data that they write outlives the reset.
+    let has_other_disks = state_entries(place, "volumes").iter().any(|it| it.is_symlink());
+    let leaves_data = retained.has_volumes() || has_other_disks || !is_only_server(&place.data_dir);
+    if leaves_data && !flags.is_purge() {
+        let remedy = "`knarr down --stop-containers --force` kills the containers";
+        let failed = |error| Fatal(format!("nothing was removed: {error}; {remedy}"));
+        stop_with_pods(place).await.map_err(failed)?;
+    } else {
+        stop(place)?;
+    }
+
+    // A policy may have changed since the preview.
+    let retained = flags.retained()?;
     let _store_locks = lock_all(place)?;
+    let mut kept = retained.mark()?;
+
     kubeconfig::uninstall(&place.data_dir);
-    if machine.exists() {
+    if machine.exists() && retained.has_volumes() {
+        // Only its user namespace can read and remove the volumes later.
+        machine.stop()?;
+        kept.push(fs::canonicalize(machine.state_dir())?);
+        remove_except(&fs::canonicalize(&place.root_dir)?, &kept)?;
+    } else if machine.exists() {
         machine.remove()?;
     } else if !is_rootless() {
         remove_host_state(place, &node).await?;
     }
-    remove_logs_and_state(place, &node)?;
+    remove_logs_and_state(place, &node, &kept)?;
 
-    println!("{outcome}");
+    println!("{outcome}{}", retained.describe("Kept"));
     note_cni_configurations(&node.cni);
     Ok(())
 }
@@ -162,14 +216,26 @@ fn is_only_server(data: &Path) -> bool {
     disk.is_ok_and(|disk| matches!(owner(&disk), Ok(Owner::Store)))
 }
 
-fn remove_logs_and_state(place: &InstanceFlags, node: &NodePaths) -> Result<(), Fatal> {
+fn remove_logs_and_state(
+    place: &InstanceFlags,
+    node: &NodePaths,
+    kept: &[PathBuf],
+) -> Result<(), Fatal> {
     for file in log_file::files(&node.log).filter(|file| file.exists()) {
         fs::remove_file(&file)?;
     }
 
     // Remove the state directories last, so that an interrupted reset finds them again.
-    remove_state(&node.state)?;
-    remove_state(&place.data_dir)?;
+    for dir in [&node.state, &place.data_dir] {
+        match fs::canonicalize(dir).ok().filter(|dir| kept.iter().any(|it| it.starts_with(dir))) {
+            Some(dir) => {
+                // Best effort: the disk may be full.
+                let _ = fs::write(dir.join(TOMBSTONE), "");
+                remove_except(&dir, kept)?;
+            }
+            None => remove_state(dir)?,
+        }
+    }
     for dir in [&node.state, &node.logs].into_iter().filter_map(|dir| dir.parent()) {
         remove_empty_parents(dir, &place.root_dir);
     }
@@ -256,7 +322,28 @@ fn remove_state(dir: &Path) -> Result<(), Fatal> {
     }
 }
 
-fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
+/// Empties a canonical directory of all but the `kept` paths and the tombstone.
+fn remove_except(dir: &Path, kept: &[PathBuf]) -> Result<(), Fatal> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let path = entry.path();
+        if kept.contains(&path) || entry.file_name() == TOMBSTONE {
+            continue;
+        }
+
+        if kept.iter().any(|it| it.starts_with(&path)) {
+            remove_except(&path, kept)?;
+        } else if entry.file_type()?.is_symlink() {
+            knarr_pki::remove_file(&path)?;
+        } else {
+            knarr_mount::unmount_below(&path)?;
+            if path.is_dir() { remove_dir(&path)? } else { knarr_pki::remove_file(&path)? }
+        }
+    }
+    Ok(())
+}
+
+fn effect(place: &InstanceFlags, node: &NodePaths, retained: &Retained) -> String {
     let mut purged = Vec::new();
     if !is_rootless() && is_only_server(&place.data_dir) {
         for (_, node) in nodes(place) {
@@ -264,7 +351,8 @@ fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
         }
     }
 
-    let volumes = state_entries(place, "volumes");
+    let mut volumes = state_entries(place, "volumes");
+    volumes.retain(|entry| !retained.contains_volume(entry));
     let link_targets = volumes.iter().filter_map(|path| fs::read_link(path).ok());
     let other_disks: String = link_targets
         .map(|path| match purged.contains(&path) {
@@ -273,17 +361,18 @@ fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
         })
         .collect();
 
-    let counted = |dir: &str, singular: &str, plural: &str| {
-        let count = state_entries(place, dir).iter().filter(|path| !path.is_symlink()).count();
+    let counted = |entries: &[PathBuf], singular: &str, plural: &str| {
+        let count = entries.iter().filter(|path| !path.is_symlink()).count();
         let noun = if count == 1 { singular } else { plural };
         format!("{count} {noun}")
     };
     format!(
-        "This removes the cluster in {}, and {}, {} and all images in {}.{other_disks}",
+        "This removes the cluster in {}, and {}, {} and all images in {}.{other_disks}{}",
         place.data_dir.display(),
-        counted("runtime/sandboxes", "Pod sandbox", "Pod sandboxes"),
-        counted("volumes", "local volume", "local volumes"),
-        node.state.display()
+        counted(&state_entries(place, "runtime/sandboxes"), "Pod sandbox", "Pod sandboxes"),
+        counted(&volumes, "local volume", "local volumes"),
+        node.state.display(),
+        retained.describe("Keeps")
     )
 }
 
@@ -320,7 +409,7 @@ async fn remove_kernel_state(place: &InstanceFlags, node: &NodePaths) -> Result<
     let cgroups = knarr_sandbox::Hierarchies::detect()?;
     // The other kernel state of child nodes is in their namespaces, and ends with them.
     for (_, node) in nodes(place) {
-        stop_containers(&node).await?;
+        remove_containers(&node).await?;
         knarr_cni::unpublish(&cni_config(&node).state_dir)?;
         cgroups.remove(&format!("/knarr-{}", node.instance))?;
         cgroups.remove(&format!("/knarr-{}-check", node.instance))?;
@@ -427,7 +516,8 @@ mod tests {
         fs::create_dir_all(node.state.join("volumes/pvc-a")).expect("a directory");
         std::os::unix::fs::symlink("/disk/pvc-b", node.state.join("volumes/pvc-b"))
             .expect("a link");
-        let text = effect(&InstanceFlags { name: None, data_dir, root_dir }, &node);
+        let place = InstanceFlags { name: None, data_dir, root_dir };
+        let text = effect(&place, &node, &Retained::default());
         assert!(text.contains(" 1 local volume ") && text.ends_with("disk: /disk/pvc-b"), "{text}");
     }
 

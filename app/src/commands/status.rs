@@ -329,7 +329,7 @@ fn api_status(place: &InstanceFlags) -> ApiStatus {
     };
 
     let mut status = ApiStatus::default();
-    let result = process::run_interruptible(async {
+    let result = process::run_command(async {
         let client = Client::connect(&config)?;
         let (info, list) = tokio::join!(
             tokio::time::timeout(TIMEOUT, discovery::get(&client, "/version")),

@@ -121,12 +121,7 @@ impl Api for Remote {
     }
 }
 
-/// Installs no signal handlers, so that Ctrl-C ends the prompt, and never looks like success.
-pub(crate) fn run(flags: &UndoFlags) -> Result<(), Fatal> {
-    tokio::runtime::Runtime::new()?.block_on(undo(flags))
-}
-
-async fn undo(flags: &UndoFlags) -> Result<(), Fatal> {
+pub(crate) async fn run(flags: &UndoFlags) -> Result<(), Fatal> {
     let (cluster, namespace) = flags.cluster.connect()?;
     let namespace = namespace.as_deref().unwrap_or("default");
     let mut api = Remote::new(cluster.client(), Duration::from_secs(flags.timeout));
@@ -243,7 +238,7 @@ fn wants_restart(flags: &UndoFlags, outcome: &Outcome) -> Result<bool, Fatal> {
     Ok(confirm::ask("Restart them?")?)
 }
 
-/// Prints what differs from the past. Only what is missing fails the command.
+/// Prints what differs from the past. Any difference fails the command.
 pub(super) fn report(outcome: &Outcome, success: &str, selection: &str) -> Result<(), Fatal> {
     let stale_pods = outcome.stale_pods.iter().map(StalePod::to_string).collect();
     for (label, lines) in [
@@ -259,7 +254,10 @@ pub(super) fn report(outcome: &Outcome, success: &str, selection: &str) -> Resul
 
     if outcome.is_undone() {
         print_line(success);
-    } else if !outcome.stale_pods.is_empty() {
+        return Ok(());
+    }
+
+    if !outcome.stale_pods.is_empty() {
         print_line("Restored, but not in effect until those Pods are restarted.");
     } else if !outcome.unready.is_empty() {
         print_line(format_args!(
@@ -270,7 +268,7 @@ pub(super) fn report(outcome: &Outcome, success: &str, selection: &str) -> Resul
     } else {
         print_line("Restored, but not fully checked.");
     }
-    Ok(())
+    Err(Fatal("the objects were written, but the earlier state is not confirmed".to_owned()))
 }
 
 pub(super) fn check(problems: &BTreeSet<String>) -> Result<(), Fatal> {

@@ -50,8 +50,9 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     }
 
     let has_passed_preflight = check(&flags).await?;
+    let is_embedded = flags.node.has_embedded_runtime();
     let (shutdown, stop_pods) =
-        node_shutdown::after_pods(shutdown, flags.node.has_embedded_runtime());
+        node_shutdown::after_pods(shutdown, flags.node.paths(), is_embedded);
     // Read once, so that later changes to the files cannot stop a running node.
     let providers = flags.node.credential_providers.read()?;
     start_log_rotation(&flags);
@@ -122,7 +123,8 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     }
     plane.finish(shutdown).await;
     servers.end()?;
-    print_line(selection::qualify(STOPPED));
+    let has_stopped_pods = *stop_children.borrow();
+    print_line(selection::qualify(if has_stopped_pods { "Stopped." } else { STOPPED }));
     Ok(())
 }
 

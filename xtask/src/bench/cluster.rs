@@ -81,7 +81,7 @@ impl Site {
 
     /// Removes the previous cluster.
     fn reset(&self) -> Outcome<()> {
-        self.run("reset --yes @data @root")
+        self.run("reset --yes --purge @data @root")
     }
 }
 

@@ -125,7 +125,7 @@ fn measure(
 
     let mut figures = figures?;
     figures.extend([("rsync", "s", rsync), ("added memory", "MB", peak - idle)]);
-    site.run("down --stop-containers @data @root")?;
+    site.run("down --stop-containers --force @data @root")?;
     disks
         .iter()
         .try_for_each(|disk| sh(&site.dir, &format!("umount --lazy {}", disk.display())))?;

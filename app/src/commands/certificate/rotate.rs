@@ -14,6 +14,7 @@ use knarr_membership::server_token::ca_state;
 use knarr_node_identity::{ISSUER, TRUSTED, hashes};
 use knarr_pki::rotation::{self, Phase};
 use knarr_process::fatal::Fatal;
+use knarr_process::interrupt::AtomicStep;
 use knarr_process::parse::duration;
 
 use crate::commands::token::{Cluster, ClusterFlags};
@@ -70,17 +71,21 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
         (flags.step, phase),
         (Step::Switch, Phase::Switched) | (Step::Prepare, Phase::Prepared)
     );
-    // A repeated step restarts no server, so nothing would replace the default token.
     if !is_repeated {
         check_step_is_due(flags, phase, &cluster, &dirs, &new_ca).await?;
-        revoke_tokens_for_step(flags.step, &cluster, &new_ca).await?;
     }
 
+    let step = AtomicStep::begin()?;
+    // A repeated step restarts no server, so nothing would replace the default token.
+    if !is_repeated {
+        revoke_tokens_for_step(flags.step, &cluster, &new_ca).await?;
+    }
     match flags.step {
         Step::Prepare => rotation::prepare(&dirs)?,
         Step::Switch => dirs.iter().try_for_each(|dir| rotation::switch(dir))?,
         Step::Finish => dirs.iter().try_for_each(|dir| rotation::finish(dir))?,
     }
+    drop(step);
 
     // Before `prepare`, the new CA did not exist.
     let new_ca =

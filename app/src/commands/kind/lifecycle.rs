@@ -166,7 +166,7 @@ impl Kind {
 
     fn reset(&self, cluster: &Cluster) -> Result<(), Fatal> {
         let mut reset = self.knarr()?;
-        reset.args(["reset", "--yes", "--name", cluster.label()]);
+        reset.args(["reset", "--yes", "--purge", "--name", cluster.label()]);
         reset.arg("--data-dir").arg(cluster.dir()).arg("--root-dir").arg(root_dir(cluster));
 
         let output = reset.stderr(Stdio::piped()).output()?;

@@ -22,7 +22,7 @@ mod sync;
 
 pub use container::{
     apparmor, config, dns_config, handlers, log_rotation, log_tails, logs, mounts, running_pods,
-    swap, sysctls, termination,
+    start_error, stop_plan, swap, sysctls, termination,
 };
 pub use error::{ConfigError, DeviceError, SpecError};
 pub use images::{credential_provider, image_archives, image_gc, image_peers};

@@ -128,8 +128,9 @@ pub struct NodeConfig {
     pub swap: SwapBehavior,
     /// Graceful node shutdown periods, in order of Pod priority.
     pub shutdown_grace_periods: Vec<GracePeriod>,
-    /// Becomes true when the machine shuts down. The node stops its Pods and then drops it.
-    pub stop_pods: Option<watch::Receiver<bool>>,
+    /// Becomes true when the Pods are to stop. The node has a receiver from the time that it runs
+    /// Pods until they have stopped.
+    pub stop_pods: Option<watch::Sender<bool>>,
     /// The time between renewals of the node lease: a multiple of [`crate::HEARTBEAT`].
     pub lease_interval: std::time::Duration,
     /// The longest delay of CrashLoopBackOff.
@@ -453,7 +454,7 @@ pub async fn run(
     let items = watch_pods(&mut tasks, &node);
     let (send, requests) = mpsc::channel(1);
     Server::new(node.clone(), send.clone()).spawn(&mut tasks, listeners, &drain);
-    serve_pods(&mut tasks, &node, &send, stop_pods);
+    serve_pods(&mut tasks, &node, &send, stop_pods.map(|it| it.subscribe()));
     tokio::select! {
         () = PodWorkers::new(node).run(items, resyncs, requests) => Ok(()),
         _ = drain.wait_for(|drain| *drain) => Ok(()),
@@ -462,7 +463,7 @@ pub async fn run(
 
 /// Reads the machine's capacity and the kubelet's saved state.
 pub(crate) async fn open_node(
-    config: NodeConfig,
+    mut config: NodeConfig,
     cri: Cri,
     cgroups: Arc<dyn CgroupManager>,
     informers: Informers,
@@ -472,6 +473,7 @@ pub(crate) async fn open_node(
     let Cri { runtime, images } = instrumented(cri);
     let pull_records = pull_records(&config, &*images).await?;
     let capacity = machine::capacity(&config).map_err(AgentError::State)?;
+    config.reservations.apply_default(&capacity);
     let allocatable = config.reservations.allocatable(&capacity, &config.eviction.thresholds);
     cgroups::hold_reserved(cgroups.clone(), &config.reservations.enforcement).await?;
     let archives = Archives::open(config.state_dir.join("node/image-archives.json"));

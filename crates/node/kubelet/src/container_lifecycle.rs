@@ -15,6 +15,8 @@ use knarr_kubelet_core::FailureReason::{
 };
 use knarr_kubelet_core::SpecError;
 use knarr_kubelet_core::handlers::{self, Check, Hook};
+use knarr_kubelet_core::start_error::start_error;
+use knarr_kubelet_core::stop_plan::StopPlan;
 use knarr_kubelet_core::termination::{self, MAX_MESSAGE};
 use knarr_kubelet_core::{OrFail, PodEvent, StepError};
 use knarr_typed_core::Pod;
@@ -90,8 +92,10 @@ impl ContainerLifecycle {
     /// Creates and starts a container, and returns its ID.
     async fn create_and_start(&self, start: Start) -> Result<String, StepError> {
         let Self { node, pod, .. } = self;
-        let Start { name, sandbox, sandbox_config, config, message } = start;
+        let Start { name, sandbox, sandbox_config, mut config, message } = start;
         let attempt = config.metadata.attempt;
+        let pre_stop = self.hook(&name, Hook::PreStop).and_then(Result::ok);
+        StopPlan::new(pod, &name, pre_stop).record(&mut config.annotations);
 
         let prepared = blocking(move || message.as_deref().map_or(Ok(()), message_file)).await;
         prepared.or_fail(CreateContainerError)?;
@@ -101,6 +105,7 @@ impl ContainerLifecycle {
 
         // A container that fails to start is kept, so that the restart policy applies to it.
         let started = node.runtime.start_container(&id).await;
+        let started = started.map_err(|error| start_error(pod, &name, &error.to_string()));
         started.or_fail(RunContainerError)?;
         // Its CPUs may have been allocated to another container meanwhile.
         node.containers.cpus_changed.notify_one();

@@ -95,6 +95,7 @@ pub use log_links::remove_log_links;
 pub use machine::swap_capacity;
 pub use node_status::HEARTBEAT;
 pub use offline::run_offline;
+pub use prober::http_hook;
 pub use standalone::StandaloneConfig;
 pub use static_pods::has_manifests;
 

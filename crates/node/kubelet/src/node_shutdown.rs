@@ -10,8 +10,9 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use knarr_cri_core::PodSandboxState;
 use knarr_csi_core::pod_volumes_dir;
+use knarr_kubelet_core::grace;
 use knarr_kubelet_core::node_shutdown::{
-    GracePeriod, grace_periods, period_of, stop_for_reboot, termination,
+    GracePeriod, period_of, reboot_periods, stop_for_reboot, termination,
 };
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
@@ -27,8 +28,6 @@ use knarr_typed_core::has_ended;
 const RECONNECT: Duration = Duration::from_secs(10);
 /// The interval of checks for whether a Pod has terminated.
 const PERIOD: Duration = Duration::from_millis(100);
-/// The longest grace period at a reboot, in seconds: of most Pods, and then of critical ones.
-const REBOOT_GRACE: (u64, u64) = (30, 10);
 /// Time to remove a Pod's network and unmount its volumes after its containers were killed.
 const TEARDOWN: Duration = Duration::from_secs(10);
 
@@ -136,11 +135,12 @@ pub(crate) async fn stop_on_request(
         return;
     }
 
-    let (regular, critical) = REBOOT_GRACE;
-    let periods = grace_periods(regular + critical, critical);
+    let periods = reboot_periods();
     node.reboot.get_or_init(|| stop_for_reboot(periods[0]));
-    let pods = local_pods(&pods).await.unwrap_or_default();
-    info!(count = pods.len(), "the machine is shutting down; stopping Pods");
+    let Ok(Some(pods)) = tokio::time::timeout(TEARDOWN, local_pods(&pods)).await else {
+        return warn!("failed to list the Pods to stop");
+    };
+    info!(count = pods.len(), "the node is shutting down; stopping Pods");
 
     for (number, period) in periods.iter().enumerate() {
         let group = pods.iter().filter(|local| period_of(&local.pod(), &periods) == number);
@@ -149,7 +149,8 @@ pub(crate) async fn stop_on_request(
         running.for_each(|local| local.evict(stop_for_reboot(*period)));
 
         let all_stopped = join_all(group.iter().map(|local| stopped(&node, local)));
-        let limit = Duration::from_secs(period.seconds) + TEARDOWN;
+        let longest = group.iter().map(|local| grace(&local.pod())).max().unwrap_or(0);
+        let limit = Duration::from_secs(longest.min(period.seconds)) + TEARDOWN;
         if tokio::time::timeout(limit, all_stopped).await.is_err() {
             warn!(priority = period.priority, ?limit, "timed out stopping Pods");
         }

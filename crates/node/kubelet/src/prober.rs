@@ -108,14 +108,23 @@ async fn probe_once(node: &Arc<Node>, id: &str, check: &Check, within: Duration)
     }
 }
 
-/// Runs a lifecycle hook to its end; an HTTP status is ignored.
+/// Runs a lifecycle hook to its end.
 pub(crate) async fn hook(node: &Arc<Node>, id: &str, check: &Check) -> Result<(), String> {
-    let outcome = match check {
-        Check::Http(get) => {
-            follow_redirects(get).await.map_or_else(Outcome::from, |_| Outcome::Success)
-        }
-        other => probe(node, id, other, Duration::ZERO).await,
-    };
+    match check {
+        Check::Http(get) => http_hook(get).await,
+        other => hook_result(probe(node, id, other, Duration::ZERO).await),
+    }
+}
+
+/// Sends the request of a lifecycle hook. Its HTTP status is ignored.
+///
+/// # Errors
+/// There is no response.
+pub async fn http_hook(get: &HttpGet) -> Result<(), String> {
+    hook_result(follow_redirects(get).await.map_or_else(Outcome::from, |_| Outcome::Success))
+}
+
+fn hook_result(outcome: Outcome) -> Result<(), String> {
     match outcome {
         Outcome::Success | Outcome::Warning(_) => Ok(()),
         Outcome::Failure(why) | Outcome::Error(why) => Err(why),

@@ -63,6 +63,7 @@ impl VersionCoordinator {
             requested: config.emulated_version.map(KubernetesVersion::minor),
             is_serving: false,
             wakes_workloads: true,
+            state_format: knarr_process::state_format::FORMAT,
         };
 
         let requested = config.emulated_version;
@@ -171,7 +172,7 @@ impl VersionCoordinator {
             return Ok(());
         }
 
-        if let Some(servers) = self.servers().await? {
+        if let Some(servers) = servers(&self.store).await? {
             if let Some(obstacle) = servers.change_obstacle(version) {
                 return Err(Fatal(obstacle));
             }
@@ -217,9 +218,9 @@ impl VersionCoordinator {
             return Ok(None);
         }
 
-        let before = self.servers().await?;
+        let before = servers(&self.store).await?;
         sleep(SETTLE).await;
-        let Some((before, now)) = before.zip(self.servers().await?) else {
+        let Some((before, now)) = before.zip(servers(&self.store).await?) else {
             return Ok(Some(version));
         };
         if let Some(obstacle) = now.restart_obstacle(&self.id) {
@@ -229,32 +230,6 @@ impl VersionCoordinator {
         let stopping = Announcement { is_serving: false, ..self.announcement.clone() };
         let is_claimed = self.write(&stopping, vec![before.unchanged()]).await?;
         Ok(is_claimed.then_some(version))
-    }
-
-    /// The servers as they are now; `None` for a lone server.
-    async fn servers(&self) -> Result<Option<Servers>, StoreError> {
-        if !self.store.is_shared() {
-            return Ok(None);
-        }
-
-        self.store.fresh().await?;
-        let Some(group) = self.store.group() else {
-            return Ok(Some(self.store.read(|state, _| Servers::of_etcd(state))));
-        };
-
-        let status = self.store.standing(Vec::new()).await?;
-        let is_up = |id: u64| {
-            id == status.leader || status.members.iter().any(|it| it.id == id && !it.is_late)
-        };
-
-        let members = group.borrow().members.clone();
-        let members = Vec::from_iter(members.into_iter().map(|(id, member)| Member {
-            id,
-            is_server: member.role != Role::Witness,
-            votes: member.role != Role::Learner,
-            is_up: is_up(id),
-        }));
-        Ok(Some(self.store.read(|state, _| Servers::of_group(state, members))))
     }
 
     /// Writes or renews this server's announcement, if that is due.
@@ -297,4 +272,29 @@ impl VersionCoordinator {
         let success = vec![Op::Put { key, value: announcement.encode(), lease }];
         Ok(self.store.txn(Txn { compare, success, ..Txn::default() }).await?.succeeded)
     }
+}
+
+/// The servers as they are now; `None` for a lone server.
+pub(crate) async fn servers(store: &Store) -> Result<Option<Servers>, StoreError> {
+    if !store.is_shared() {
+        return Ok(None);
+    }
+
+    store.fresh().await?;
+    let Some(group) = store.group() else {
+        return Ok(Some(store.read(|state, _| Servers::of_etcd(state))));
+    };
+
+    let status = store.standing(Vec::new()).await?;
+    let is_up =
+        |id: u64| id == status.leader || status.members.iter().any(|it| it.id == id && !it.is_late);
+
+    let members = group.borrow().members.clone();
+    let members = Vec::from_iter(members.into_iter().map(|(id, member)| Member {
+        id,
+        is_server: member.role != Role::Witness,
+        votes: member.role != Role::Learner,
+        is_up: is_up(id),
+    }));
+    Ok(Some(store.read(|state, _| Servers::of_group(state, members))))
 }

@@ -229,12 +229,17 @@ fn record_endpoints(paths: &NodePaths, endpoints: &Endpoints) -> Result<(), Fata
     Ok(state_file::update_public(&endpoint_file(paths), endpoints.runtime.as_bytes())?)
 }
 
-/// Removes a stopped node's Pods from its external runtime, if it had one.
-pub async fn remove_pods(paths: &NodePaths) -> Result<(), Fatal> {
-    let Ok(runtime) = fs::read_to_string(endpoint_file(paths)) else { return Ok(()) };
+/// A stopped node's external runtime, if it had one, and the cgroup of its Pods.
+pub(crate) async fn external(paths: &NodePaths) -> Result<Option<(RemoteRuntime, String)>, Fatal> {
+    let Some(runtime) = read_optional(&endpoint_file(paths))? else { return Ok(None) };
     let root = format!("/knarr-{}", paths.instance);
     let cgroups = PodCgroups { root: root.clone(), assumes_systemd: false };
-    let remote = connect(Endpoints { runtime, images: None }, paths, cgroups).await?;
+    Ok(Some((connect(Endpoints { runtime, images: None }, paths, cgroups).await?, root)))
+}
+
+/// Removes a stopped node's Pods from its external runtime, if it had one.
+pub async fn remove_pods(paths: &NodePaths) -> Result<(), Fatal> {
+    let Some((remote, root)) = external(paths).await? else { return Ok(()) };
     let removed = remote.remove_pods(&root).await;
     removed.map_err(|error| Fatal(format!("failed to remove containers: {error}")))
 }

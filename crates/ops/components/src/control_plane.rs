@@ -26,7 +26,7 @@ use knarr_process::fatal::Fatal;
 use knarr_process::kubeconfig::{self, KubeconfigOwner};
 use knarr_process::output::print_line;
 use knarr_process::process::{self, ShutdownSignal};
-use knarr_process::{pid_file, sd_notify, state_file, state_format, version_skew};
+use knarr_process::{pid_file, sd_notify, state_file, version_skew};
 use knarr_reconcile_core::Config;
 use knarr_simulation_core::Settings;
 use nix::sys::socket::setsockopt;
@@ -45,7 +45,7 @@ use crate::data_plane::DataPlane;
 use crate::kubelet::optional;
 use crate::{
     backup_schedule, connection, controller_manager, etcd, gateway, health, history_purge, ip_pool,
-    missed_rotation, recovery, scheduler, storage, virtual_ip,
+    migrations, missed_rotation, recovery, scheduler, storage, virtual_ip,
 };
 
 /// The prefix of the line that a server prints once it serves. Scripts wait for it.
@@ -476,7 +476,7 @@ async fn issue_admin_access(
     Ok(())
 }
 
-/// Creates the bootstrap objects, and meanwhile the client certificates.
+/// Creates the bootstrap objects, and meanwhile the client certificates. Then migrates the store.
 async fn create_objects(
     server: &Arc<Server>,
     settings: Option<NodeSettings>,
@@ -484,7 +484,11 @@ async fn create_objects(
     restored: watch::Receiver<()>,
 ) -> Result<(), Fatal> {
     let issue = optional(certificates.map(Certificates::issue_client_certificates));
-    tokio::try_join!(issue, bootstrap::maintain_objects(server, settings, restored)).map(drop)
+    let is_new = migrations::store::is_new(server.store());
+    tokio::try_join!(issue, bootstrap::maintain_objects(server, settings, restored))?;
+
+    tokio::spawn(migrations::store::start(server, is_new).await);
+    Ok(())
 }
 
 fn start_reconcilers(
@@ -521,7 +525,7 @@ fn check_data_dir(config: &ControlPlaneConfig, ranges: &Ranges) -> Result<(), Fa
 /// Marks the data directory as this process's, and returns its CA.
 fn claim_data_dir(config: &ControlPlaneConfig) -> Result<Option<Arc<Authority>>, Fatal> {
     pid_file::write_pid(&config.data_dir)?;
-    state_format::write(&config.data_dir)?;
+    migrations::migrate_directory(&config.data_dir)?;
     load_authority(config)
 }
 

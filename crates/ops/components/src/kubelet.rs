@@ -42,6 +42,7 @@ use tracing::{info, warn};
 use crate::cluster_info::{self, ClusterInfo};
 use crate::container_runtime::{ContainerRuntime, Nodes, PodCgroups};
 use crate::data_plane::DataPlane;
+use crate::migrations;
 use crate::node_identity::follow_cluster;
 use crate::node_shutdown::StopPods;
 use crate::{dns, health, kubelet_offline, preflight, published_ports, service_route};
@@ -478,7 +479,10 @@ impl NodeBootstrap {
             runtime.cni.wait_for_config |= cluster.disabled.contains(&AddOn::PodNetwork);
         }
         let pod_routing = settings.pod_routing.or(runtime.default_pod_routing());
-        config.stop_pods = Some(self.stop_pods.subscribe());
+        config.stop_pods = Some(self.stop_pods.clone());
+        // The static memory manager needs reservations that match `--reserved-memory`.
+        config.reservations.has_default = config.memory_manager.reserved.is_empty()
+            && !migrations::unreserved_marker(&paths.state).try_exists()?;
         config.log_tail_retention = cluster.history_retention;
         config.node_key = Some(identity.node_key()?);
         let runtime = ContainerRuntime::new(runtime, paths, peers);
@@ -620,7 +624,7 @@ pub(super) fn claim_dirs(paths: &NodePaths) -> Result<(), Fatal> {
             .map_err(|error| Fatal(format!("failed to create {}: {error}", dir.display())))
     })?;
     pid_file::write_pid(&paths.pid_dir())?;
-    state_format::write(&paths.state)
+    migrations::migrate_directory(&paths.state)
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ pub mod kept_volumes;
 pub mod kubelet;
 pub mod kubelet_offline;
 pub mod kubelet_standalone;
+pub mod migrations;
 mod missed_rotation;
 pub mod node_identity;
 pub mod node_shutdown;

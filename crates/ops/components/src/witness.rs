@@ -21,7 +21,7 @@ pub async fn run(
     pid_file::refuse_second(data)?;
     state_format::check(data)?;
     pid_file::write_pid(data)?;
-    state_format::write(data)?;
+    crate::migrations::migrate_directory(data)?;
 
     let peer_pki = knarr_os::paths::pki(data).join("peers");
     let superseded = membership.configured()?.take_superseded(data)?;

@@ -29,7 +29,6 @@ mod kube_proxy_config;
 pub mod kubelet;
 pub mod kubelet_config;
 pub mod kubelet_standalone;
-pub mod last_flags;
 pub mod leader_election;
 pub mod local;
 pub mod membership;

@@ -12,7 +12,7 @@ use crate::child_node::{GivenArguments, Inherited};
 use crate::kubelet::NodeFlags;
 use crate::per_node::PerNode;
 use crate::registry::RegistryFlags;
-use crate::remembered::{Flags, Remembered};
+use crate::remembered::Remembered;
 use crate::server::ServerFlags;
 
 /// Flags for running in the background.
@@ -94,8 +94,7 @@ pub struct UpFlags {
     pub storage_classes: Vec<String>,
     /// Remembered flags to drop, such as publish; `all` drops all of them.
     ///
-    /// A cluster remembers its flags if it has a name, belongs to an ordinary user, or was made by
-    /// `knarr create cluster`.
+    /// A cluster remembers the flags of its earlier starts.
     #[arg(long, value_name = "FLAG", value_delimiter = ',')]
     pub(crate) forget: Vec<String>,
     /// Create a cluster of this user's own, although root has one of the same name.
@@ -109,10 +108,7 @@ pub struct UpFlags {
     pub kind_control_planes: Option<u16>,
     /// What the cluster remembers once it is ready.
     #[arg(skip)]
-    pub remembered: Option<Remembered>,
-    /// What a cluster that remembers nothing records once it is ready.
-    #[arg(skip)]
-    pub last_flags: Flags,
+    pub remembered: Remembered,
     #[command(flatten)]
     pub server: ServerFlags,
     #[command(flatten)]

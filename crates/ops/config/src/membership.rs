@@ -1,6 +1,7 @@
 //! Raft membership flags. `knarr etcd` and the control plane share them, under etcd's names.
 
 use std::collections::BTreeMap;
+use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -45,7 +46,7 @@ pub struct MemberFlags {
     /// Recover from permanent loss of quorum by making this the only member.
     ///
     /// Also turns a standalone store into the first member of a group. It applies to one start, and
-    /// prompts on a terminal: `=yes` skips the prompt, and `=dry-run` only prints the effect.
+    /// asks on a terminal; without one it needs `=yes`. `=dry-run` only prints the effect.
     /// `=even-if-corrupt` accepts a state that failed the corruption check.
     #[arg(long, value_parser = parse_force, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
@@ -180,6 +181,13 @@ fn parse_force(text: &str) -> Result<Force, String> {
 /// Prints the effect of `--force-new-cluster` and prompts. Exits the process after a dry run.
 fn confirm_force(force: Force, effect: &str) -> Result<(), knarr_membership::Error> {
     let flags = ConfirmFlags { yes: force == Force::Yes, dry_run: force == Force::DryRun };
+    if force == Force::Ask && !std::io::stdin().is_terminal() {
+        return Err(knarr_membership::Error::Cancelled(format!(
+            "{} Nothing was changed: use --force-new-cluster=yes to do it without a terminal",
+            effect.replace('\n', " ")
+        )));
+    }
+
     if !flags
         .confirm(effect, Unattended::Proceed)
         .map_err(|Fatal(reason)| knarr_membership::Error::Cancelled(reason))?

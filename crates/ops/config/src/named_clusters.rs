@@ -53,6 +53,8 @@ pub struct Caller {
     pub(crate) can_write: fn(&Path) -> bool,
     /// Reads the name of kubectl's current context.
     pub(crate) current_context: fn() -> Option<String>,
+    /// Whether a systemd unit runs the command.
+    pub(crate) is_service: bool,
 }
 
 impl Caller {
@@ -74,6 +76,7 @@ impl Caller {
             user_config,
             can_write,
             current_context: kubeconfig::current_context,
+            is_service: knarr_process::process::is_service(),
         }
     }
 

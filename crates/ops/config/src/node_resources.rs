@@ -72,7 +72,7 @@ pub struct NodeResourceFlags {
     #[arg(long, value_name = "DIR")]
     pub(crate) pod_manifest_path: Option<PathBuf>,
     /// Maximum number of processes and threads per Pod; -1 for no limit.
-    #[arg(long, default_value_t = -1, allow_hyphen_values = true, value_name = "COUNT")]
+    #[arg(long, default_value_t = 4096, allow_hyphen_values = true, value_name = "COUNT")]
     pod_max_pids: i64,
     /// Whether containers may swap.
     ///
@@ -84,7 +84,9 @@ pub struct NodeResourceFlags {
     /// Resources reserved for the operating system: cpu, memory, ephemeral-storage, pid.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "RESOURCE=AMOUNT,...")]
     system_reserved: Pairs<'='>,
-    /// Resources reserved for knarr itself.
+    /// Resources reserved for knarr itself [default: 5% of the memory, from 64Mi to 1Gi].
+    ///
+    /// The default applies to a node without any reservation that 0.6 or later has created.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "RESOURCE=AMOUNT,...")]
     kube_reserved: Pairs<'='>,
     /// Cgroups on which node allocatable is enforced.

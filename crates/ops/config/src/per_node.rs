@@ -80,7 +80,7 @@ impl UpFlags {
     /// Refuses a mount whose host path is missing. For one from kind's or k3d's file it returns a
     /// warning instead: those tools start, because Docker creates the directory. With private host
     /// paths, knarr creates it too.
-    pub fn check_mounts(&self, state: Option<&Remembered>) -> Result<Vec<String>, Fatal> {
+    pub fn check_mounts(&self, state: &Remembered) -> Result<Vec<String>, Fatal> {
         let per_node_mounts = self.per_node.iter().filter_map(|setting| match &setting.value {
             Value::Mount(mount) => Some(("per-node", mount)),
             _ => None,
@@ -94,8 +94,8 @@ impl UpFlags {
 
             let message =
                 format!("the host path {} of a mount does not exist: create it", mount.host());
-            let is_from_file = state
-                .is_some_and(|it| it.from_file.contains_key(flag) && !it.flags.contains_key(flag));
+            let is_from_file =
+                state.from_file.contains_key(flag) && !state.flags.contains_key(flag);
             if !is_from_file {
                 return Err(Fatal(format!(
                     "{message}, or change --{flag} (`--forget {flag}` drops a remembered one)"

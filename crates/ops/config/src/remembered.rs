@@ -1,21 +1,25 @@
 //! The flags that a cluster remembers between starts, in `DATA_DIR/flags.json`.
 //!
-//! A plain `knarr up` of root's default cluster never creates that file: a flag that is removed
-//! from a systemd unit must lose its effect.
+//! A start without a flag must not silently drop a protection, so every cluster has that file. A
+//! flag that is removed from a systemd unit must lose its effect, so those are kept apart.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::Path;
 
 use clap::parser::ValueSource;
 use clap::{Arg, Command};
 use knarr_process::fatal::Fatal;
 use knarr_process::parse::read_file;
+use knarr_process::state_file;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::settings::is_secret_flag;
 
 pub const FILE: &str = "flags.json";
+/// Up to state format 5, root's default cluster had only this record of its last command line. It
+/// is read before the migrations run, so the first start converts it instead.
+const LAST_FLAGS: &str = "last-flags.json";
 /// Flags that select the cluster, or apply to one start. The store keeps the Kubernetes version: a
 /// remembered request would undo a restore, or take effect long after it was refused.
 pub(crate) const ONE_OFF: [&str; 17] = [
@@ -46,53 +50,66 @@ pub type Flags = BTreeMap<String, Vec<String>>;
 #[serde(default, rename_all = "camelCase")]
 pub struct Remembered {
     /// Whether `knarr create cluster` made the cluster.
-    pub(crate) is_disposable: bool,
+    pub is_disposable: bool,
     /// From command lines. They override `from_file`.
     pub flags: Flags,
     /// From the last file of kind or k3d.
     pub(crate) from_file: Flags,
+    /// From the last start by a systemd unit, for starts by hand. The unit's next start replaces
+    /// them.
+    pub(crate) from_unit: Flags,
 }
 
 impl Remembered {
-    /// `None` for a cluster that remembers nothing.
+    /// `None` before the first start.
     pub fn read(data_dir: &Path) -> Result<Option<Self>, Fatal> {
-        let file = data_dir.join(FILE);
-        let read = match read_file(&file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            // Creating or locking the directory reports this better.
-            Err(_) if !file.exists() => return Ok(None),
-            read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
-        };
-        read.map(Some).map_err(|error| {
-            let remedy = "restore it, or delete it and give the cluster's flags again";
-            Fatal(format!("failed to read {}: {error}; {remedy}", file.display()))
-        })
+        read_json(&data_dir.join(FILE))
     }
 
-    /// Marks a new cluster as one that remembers, even if this start fails.
+    /// The flags in [`LAST_FLAGS`], without those whose secret values it omits.
+    pub(crate) fn last_flags(data_dir: &Path) -> Result<Flags, Fatal> {
+        let mut flags: Flags = read_json(&data_dir.join(LAST_FLAGS))?.unwrap_or_default();
+        flags.retain(|_, values| *values != ["REDACTED"]);
+        Ok(flags)
+    }
+
+    /// Marks a new cluster as disposable, even if this start fails.
     pub fn begin(&self, data_dir: &Path) -> Result<(), Fatal> {
-        let empty = Self { is_disposable: self.is_disposable, ..Self::default() };
-        if data_dir.join(FILE).exists() { Ok(()) } else { empty.write(data_dir) }
+        if !self.is_disposable || data_dir.join(FILE).exists() {
+            return Ok(());
+        }
+        Self { is_disposable: true, ..Self::default() }.write(data_dir)
     }
 
     pub fn write(&self, data_dir: &Path) -> Result<(), Fatal> {
-        if Self::read(data_dir).ok().flatten().as_ref() == Some(self) {
-            return Ok(());
-        }
-        let written =
-            knarr_pki::write_private(&data_dir.join(FILE), &serde_json::to_vec_pretty(self)?);
+        let text = serde_json::to_vec_pretty(self)?;
+        let written = state_file::update_private(&data_dir.join(FILE), &text)
+            .and_then(|()| knarr_pki::remove_file(&data_dir.join(LAST_FLAGS)));
         written.map_err(|error| Fatal(format!("failed to remember the cluster's flags: {error}")))
     }
 
     pub fn all(&self) -> Flags {
-        self.from_file.clone().into_iter().chain(self.flags.clone()).collect()
+        [&self.from_file, &self.from_unit, &self.flags].into_iter().flat_map(Flags::clone).collect()
     }
 
     pub fn retain(&mut self, is_kept: impl Fn(&str, &[String]) -> bool) {
-        for flags in [&mut self.flags, &mut self.from_file] {
+        for flags in [&mut self.flags, &mut self.from_file, &mut self.from_unit] {
             flags.retain(|name, values| is_kept(name, values));
         }
     }
+}
+
+fn read_json<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, Fatal> {
+    let read = match read_file(file) {
+        // Creating or locking the directory reports an inaccessible one better.
+        Err(_) if !file.exists() => return Ok(None),
+        read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+    };
+
+    read.map(Some).map_err(|error| {
+        let remedy = "restore it, or delete it and give the cluster's flags again";
+        Fatal(format!("failed to read {}: {error}; {remedy}", file.display()))
+    })
 }
 
 /// Whether a flag's values may hold a credential. Those of `--tls-sni-cert-key` are paths.

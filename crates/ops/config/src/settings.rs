@@ -33,8 +33,8 @@ const NO_VALUE: &str = "\0";
 /// The subcommand that has its own variables and file.
 const SELF_CONFIGURED: &str = "etcd";
 /// Flags that no key or variable sets: each overrides a safeguard of one command.
-pub const COMMAND_LINE_ONLY: [&str; 6] =
-    ["sha256", "no-backup", "allow-downgrade", "prune", "overwrite", "all"];
+pub const COMMAND_LINE_ONLY: [&str; 8] =
+    ["sha256", "no-backup", "allow-downgrade", "prune", "overwrite", "all", "force", "purge"];
 /// Commands that fail if the configuration exists but is unreadable: it may hold security settings.
 const SERVING: [&str; 4] = ["up", "server", "kube-apiserver", "agent"];
 /// The other commands that run until they are stopped.
@@ -199,7 +199,8 @@ impl Completed {
 
         let mut cluster_settings = std::mem::take(&mut selected.settings);
         if line.top == "up" {
-            let mut start = Start::new(&line, &selected, cluster_file, &mut completed.hints)?;
+            let hints = &mut completed.hints;
+            let mut start = Start::new(&line, &selected, cluster_file, caller, hints)?;
             // The cluster remembers the `--config` of an earlier start.
             if let Some(file) = start.config() {
                 let remedy =
@@ -224,9 +225,6 @@ impl Completed {
         }
 
         completed.insert(&line, files.implied);
-        if let Some(start) = &completed.start {
-            completed.hints.extend(start.dropped_flags(&line, &completed.args));
-        }
         Ok(completed)
     }
 
@@ -457,6 +455,7 @@ mod tests {
             user_config: base.join("config.yaml"),
             can_write: |dir| dir.exists() && dir.iter().any(|part| part == "user"),
             current_context: || None,
+            is_service: false,
         }
     }
 

@@ -1,7 +1,7 @@
 //! `knarr up --detach`: runs the same command line as a background process that logs to a file. The
 //! parent waits until the nodes are Ready, and reports why if they are not.
 
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::{self, IsTerminal as _};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -68,8 +68,7 @@ pub fn run(flags: &UpFlags) -> Result<(), Fatal> {
     let log = log_path(flags);
     let write_failed =
         |error: io::Error| Fatal(format!("failed to write {}: {error}", log.display()));
-    fs::create_dir_all(log.parent().unwrap_or(Path::new("/"))).map_err(write_failed)?;
-    let file = OpenOptions::new().create(true).append(true).open(&log).map_err(write_failed)?;
+    let file = log_file::open(&log).map_err(write_failed)?;
 
     let socket = Socket::open()?;
     close_inherited_descriptors()?;

@@ -1,16 +1,18 @@
 //! Finds and stops the processes and containers of a cluster on this machine.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use knarr_check::host::has_run;
 use knarr_components::container_runtime;
 use knarr_components::data_plane::lifetime::{DRAIN_SECONDS, Directories};
+use knarr_components::node_shutdown::{self, Runtimes, StopRequest};
 use knarr_config::container_runtime::cni_config;
 use knarr_config::instance::InstanceFlags;
 use knarr_kubelet_core::volume_plugins::LOCAL_VOLUMES;
 use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
-use knarr_process::pid_file::{is_hidden, running, terminate};
+use knarr_process::pid_file::{TERMINATE_TIMEOUT, is_hidden, running, terminate_within};
 use rustix::process::Pid;
 use tracing::warn;
 
@@ -43,11 +45,31 @@ pub fn require_access(flags: &InstanceFlags) -> Result<(), Fatal> {
 /// Stops the processes of an instance, and returns whether any were running.
 pub fn stop(flags: &InstanceFlags) -> Result<bool, Fatal> {
     require_access(flags)?;
+    stop_within(flags, TERMINATE_TIMEOUT)
+}
+
+/// As [`stop`], and stops the Pods as a shutdown of the machine does.
+///
+/// A running kubelet does that, while the API and the cluster's network still work.
+pub async fn stop_with_pods(flags: &InstanceFlags) -> Result<bool, Fatal> {
+    require_access(flags)?;
+    // If a request fails, as on a full disk, the Pods stop after their kubelet.
+    let requests = Vec::from_iter(nodes(flags).iter().map(|(_, node)| StopRequest::new(node)));
+    let has_node = requests.iter().any(Result::is_ok);
+    let grace = if has_node { node_shutdown::time_limit() } else { TERMINATE_TIMEOUT };
+    let was_running = stop_within(flags, grace)?;
+    drop(requests);
+
+    node_shutdown::stop_containers(&NodePaths::new(&flags.root_dir), Runtimes::All).await?;
+    Ok(was_running)
+}
+
+fn stop_within(flags: &InstanceFlags, grace: Duration) -> Result<bool, Fatal> {
     // Child nodes and servers exit with the first process.
     let mut pids: Vec<Pid> = pid_dirs(flags).iter().filter_map(|dir| running(dir)).collect();
     pids.dedup();
     for pid in &pids {
-        terminate(*pid).map_err(|error| {
+        terminate_within(*pid, grace).map_err(|error| {
             Fatal(format!("failed to stop process {}: {error}", pid.as_raw_nonzero()))
         })?;
     }
@@ -73,7 +95,8 @@ async fn disconnect(node: &NodePaths) -> Result<(), Fatal> {
     Ok(())
 }
 
-pub async fn stop_containers(node: &NodePaths) -> Result<(), Fatal> {
+/// Kills what is left of a stopped node's Pods, and removes their sandboxes.
+pub async fn remove_containers(node: &NodePaths) -> Result<(), Fatal> {
     container_runtime::remove_pods(node).await?;
     disconnect(node).await?;
     let runtime = node.state.join("runtime");

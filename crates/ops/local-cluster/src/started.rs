@@ -7,7 +7,6 @@ use knarr_api_core::ObjectKey;
 use knarr_client::Client;
 use knarr_components::control_plane::{ControlPlane, bootstrap_client};
 use knarr_components::storage_classes;
-use knarr_config::last_flags;
 use knarr_config::local::UpFlags;
 use knarr_config::registration::Label;
 use knarr_kubelet_core::registration::unapplied_labels;
@@ -26,9 +25,7 @@ pub fn when_serving(flags: &UpFlags) {
     if let Some(owner) = owner(flags).filter(|owner| !owner.would_switch(data_dir)) {
         log(kubeconfig::install(&owner, data_dir));
     }
-    if let Some(remembered) = &flags.remembered {
-        log(remembered.begin(data_dir));
-    }
+    log(flags.remembered.begin(data_dir));
 
     let node_count = 1 + flags.node.paths().child_nodes().len();
     if node_count > usize::from(flags.nodes) {
@@ -52,10 +49,7 @@ pub async fn when_ready(flags: &UpFlags, plane: &ControlPlane, node_names: &[Str
     if let Some(owner) = owner(flags).filter(|owner| owner.would_switch(data_dir)) {
         log(kubeconfig::install(&owner, data_dir));
     }
-    if let Some(remembered) = &flags.remembered {
-        log(remembered.write(data_dir));
-    }
-    log(last_flags::write(&flags.last_flags, data_dir));
+    log(flags.remembered.write(data_dir));
     log(ports::record(flags));
 
     ports::busy(flags).iter().for_each(|warning| report(warning));

@@ -1,8 +1,10 @@
 //! Confirmation of destructive commands: `--yes`, `--dry-run`, and a prompt on a terminal.
 
 use std::io::{self, IsTerminal as _};
+use std::sync::atomic::Ordering;
 
 use crate::fatal::Fatal;
+use crate::interrupt::IS_PROMPTING;
 
 /// Flags of every destructive command.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
@@ -15,8 +17,8 @@ pub struct ConfirmFlags {
     pub dry_run: bool,
 }
 
-/// What a command does without `--yes` when standard input is not a terminal. Scripts depend on it,
-/// so it must not change once a command is released.
+/// What a command does without `--yes` when standard input is not a terminal. One that can lose
+/// data refuses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unattended {
     Proceed,
@@ -62,6 +64,10 @@ impl ConfirmFlags {
 pub fn ask(question: &str) -> io::Result<bool> {
     eprint!("{question} [y/N] ");
     let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
+    IS_PROMPTING.store(true, Ordering::SeqCst);
+    let read = io::stdin().read_line(&mut answer);
+    IS_PROMPTING.store(false, Ordering::SeqCst);
+    read?;
+
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }

@@ -7,6 +7,7 @@ pub mod confirm;
 pub mod fatal;
 pub mod host_loopback;
 pub mod init;
+pub mod interrupt;
 pub mod invocation;
 pub mod journal;
 pub mod kubeconfig;

@@ -1,8 +1,8 @@
 //! The log file of a detached process: redirects its output, and rotates the file by size.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -22,11 +22,27 @@ pub fn begin(path: &Path) -> Result<(), Fatal> {
     redirect(path).map_err(|error| Fatal(format!("--log-file {}: {error}", path.display())))
 }
 
-fn redirect(path: &Path) -> io::Result<()> {
+/// Opens a log file for appending. Other users may read neither it nor its rotated files, since
+/// the messages name and quote tenants' objects.
+pub fn open(path: &Path) -> io::Result<File> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
-    let file = OpenOptions::new().create(true).append(true).open(path)?;
+    let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
+
+    // The path may be a device such as /dev/null. A group's access without that of others is the
+    // administrator's choice.
+    let is_public = |path: &PathBuf| {
+        fs::symlink_metadata(path).is_ok_and(|it| it.is_file() && it.mode() & 0o007 != 0)
+    };
+    for path in files(path).chain(fs::canonicalize(path)).filter(is_public) {
+        fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    }
+    Ok(file)
+}
+
+fn redirect(path: &Path) -> io::Result<()> {
+    let file = open(path)?;
     dup2_stdout(&file)?;
     dup2_stderr(&file)?;
     Ok(())
@@ -69,7 +85,27 @@ fn rotate(path: &Path) -> io::Result<()> {
         }
     }
 
-    // The umask may be laxer than when the first file was created.
+    // The new file keeps a group's access.
     OpenOptions::new().create(true).append(true).mode(permissions.mode()).open(path)?;
     redirect(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_files_are_not_readable_by_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("knarr.log");
+        for (number, mode) in [(1, 0o644), (2, 0o640)] {
+            let rotated = File::create(rotated_path(&path, number)).unwrap();
+            rotated.set_permissions(Permissions::from_mode(mode)).unwrap();
+        }
+
+        open(&path).unwrap();
+
+        let modes = files(&path).flat_map(fs::metadata).map(|file| file.mode() & 0o777);
+        assert_eq!(Vec::from_iter(modes), [0o600, 0o600, 0o640]);
+    }
 }

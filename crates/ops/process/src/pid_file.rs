@@ -23,7 +23,7 @@ use crate::fatal::Fatal;
 use crate::{invocation, process};
 
 /// How long to wait for a process after each signal.
-const TERMINATE_TIMEOUT: Duration = Duration::from_secs(15);
+pub const TERMINATE_TIMEOUT: Duration = Duration::from_secs(15);
 const NAME: &str = "pid";
 /// The length of the locked range, which tells a data plane the release. Those before 0.4 lock the
 /// whole file, and will not adopt it.
@@ -37,18 +37,23 @@ pub fn terminate_running(dir: &Path) -> io::Result<()> {
 
 /// Sends SIGTERM and waits; sends SIGKILL if the process does not exit in time.
 pub fn terminate(pid: Pid) -> io::Result<()> {
+    terminate_within(pid, TERMINATE_TIMEOUT)
+}
+
+/// As [`terminate`], with SIGKILL after `grace`.
+pub fn terminate_within(pid: Pid, grace: Duration) -> io::Result<()> {
     let process = match pidfd_open(pid, PidfdFlags::empty()) {
         Err(rustix::io::Errno::SRCH) => return Ok(()),
         other => other?,
     };
 
-    for signal in [Signal::TERM, Signal::KILL] {
+    for (signal, timeout) in [(Signal::TERM, grace), (Signal::KILL, TERMINATE_TIMEOUT)] {
         match pidfd_send_signal(&process, signal) {
             Err(rustix::io::Errno::SRCH) => return Ok(()),
             other => other?,
         }
 
-        let timeout = Timespec { tv_sec: TERMINATE_TIMEOUT.as_secs().cast_signed(), tv_nsec: 0 };
+        let timeout = Timespec { tv_sec: timeout.as_secs().cast_signed(), tv_nsec: 0 };
         let mut fds = [PollFd::new(&process, PollFlags::IN)];
         if poll(&mut fds, Some(&timeout))? > 0 {
             return Ok(());

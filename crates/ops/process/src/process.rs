@@ -19,6 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, watch};
 
 use crate::fatal::Fatal;
+use crate::interrupt::{IS_PROMPTING, is_ignored};
 use crate::{sd_notify, selection};
 
 /// The subcommand under which the binary starts itself as the shim of a Pod.
@@ -111,6 +112,14 @@ pub fn clear_own_variables(child: &mut Command) {
     }
 }
 
+/// Whether systemd runs this process, or its parent, as the main process of a service. A service
+/// such as cron passes its variables on to others.
+pub fn is_service() -> bool {
+    let pids = [std::process::id(), std::os::unix::process::parent_id()].map(|it| it.to_string());
+    let is_other = std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|main| !pids.contains(&main));
+    std::env::var_os("INVOCATION_ID").is_some() && !is_other
+}
+
 /// Raises the open file limit to [`OPEN_FILES`], or as far as the hard limit allows.
 fn raise_open_files_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
@@ -160,8 +169,10 @@ pub fn run<F: Future<Output = Result<(), Fatal>>>(
     run_with_exec(boxed(role), &[SIGINT, SIGTERM], &|_| Ok(()), exec_again)
 }
 
-/// Runs a command that has nothing to clean up, so SIGINT and SIGTERM end it at once.
-pub fn run_interruptible(command: impl Future<Output = Result<(), Fatal>>) -> Result<(), Fatal> {
+/// Runs a command, which [signals end](crate::interrupt).
+pub fn run_command(command: impl Future<Output = Result<(), Fatal>>) -> Result<(), Fatal> {
+    raise_open_files_limit();
+
     let command: RoleFuture<'_> = Box::pin(command);
     let runtime = build_runtime()?;
     let result = runtime.block_on(command);
@@ -201,13 +212,6 @@ pub fn run_service<F: Future<Output = Result<(), Fatal>>>(
     let mut signals = vec![SIGINT, SIGTERM, SIGUSR2];
     signals.extend((is_ignored(SIGHUP) == Some(false)).then_some(SIGHUP));
     run_with_exec(boxed(role), &signals, &at_end, exec_again)
-}
-
-/// Whether this process was started with a signal ignored, as by `nohup`.
-fn is_ignored(signal: i32) -> Option<bool> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
-    Some(u64::from_str_radix(mask.trim(), 16).ok()? >> (signal - 1) & 1 == 1)
 }
 
 /// `last_signal` is 0 without one.
@@ -253,6 +257,7 @@ fn run_with_exec(
             let mut stream = signal(SignalKind::from_raw(number))?;
             received.spawn(async move { stream.recv().await });
             flag::register_usize(number, last_signal.clone(), number as usize)?;
+            flag::register_conditional_default(number, IS_PROMPTING.clone())?;
             flag::register_conditional_shutdown(number, 0, is_in_exec.clone())?;
         }
 

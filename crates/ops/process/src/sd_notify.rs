@@ -53,8 +53,7 @@ pub fn status(status: &str) {
     notify(&[NotifyState::Status(&status.replace('\n', " "))]);
 }
 
-/// Runs a step of the start that waits for other machines, and meanwhile keeps systemd's start
-/// timeout from expiring.
+/// Runs a slow step of the start or the stop, and meanwhile keeps systemd's timeout from expiring.
 pub async fn waiting<T>(status: &str, step: impl Future<Output = T>) -> T {
     let mut step = std::pin::pin!(step);
     loop {

@@ -12,26 +12,31 @@ use crate::fatal::Fatal;
 use crate::state_file;
 
 /// Incremented by every release that writes state which its predecessor would misread.
-pub const FORMAT: u32 = 5;
+pub const FORMAT: u32 = 6;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Refuses a directory that a newer release has written. Changes nothing.
 pub fn check(dir: &Path) -> Result<(), Fatal> {
+    read(dir).map(drop)
+}
+
+/// As [`check`], and returns the format. It is 0 for a directory that records none.
+pub fn read(dir: &Path) -> Result<u32, Fatal> {
     let file = dir.join("format");
     if knarr_membership::is_blank(&file) {
         tracing::warn!(file = %file.display(), "skipping the state format check: empty file");
-        return Ok(());
+        return Ok(0);
     }
 
     let text = match fs::read_to_string(&file) {
         // If the directory is inaccessible, the next step gives a better error.
-        Err(_) if !file.exists() => return Ok(()),
+        Err(_) if !file.exists() => return Ok(0),
         read => read.map_err(|error: io::Error| Fatal(format!("{}: {error}", file.display())))?,
     };
 
     let (format, writer) = text.trim().split_once(' ').unwrap_or_default();
     match format.parse::<u32>() {
-        Ok(format) if format <= FORMAT => Ok(()),
+        Ok(format) if format <= FORMAT => Ok(format),
         Ok(format) => Err(Fatal(format!(
             "{} has state format {format}, and knarr {VERSION} reads up to {FORMAT}: run knarr \
              {writer} or newer, or `knarr restore` a backup from before the upgrade into another \
@@ -45,7 +50,7 @@ pub fn check(dir: &Path) -> Result<(), Fatal> {
     }
 }
 
-/// Marks a directory as written by this release.
+/// Marks a directory as written by this release, once it is migrated.
 pub fn write(dir: &Path) -> Result<(), Fatal> {
     let file = dir.join("format");
     let text = format!("{FORMAT} {VERSION}\n");

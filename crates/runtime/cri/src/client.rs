@@ -165,17 +165,27 @@ impl RemoteRuntime {
     /// # Errors
     /// One of them cannot be removed.
     pub async fn remove_pods(&self, group: &str) -> Result<(), CriError> {
-        for sandbox in self.list_pod_sandbox(&PodSandboxFilter::default()).await? {
-            let parent = sandbox.annotations.get(CGROUP_PARENT);
-            if parent.is_some_and(|parent| Path::new(parent).starts_with(group)) {
-                self.stop_pod_sandbox(&sandbox.id).await?;
-                self.remove_pod_sandbox(&sandbox.id).await?;
-            }
+        for sandbox in self.sandboxes_below(group).await? {
+            self.stop_pod_sandbox(&sandbox.id).await?;
+            self.remove_pod_sandbox(&sandbox.id).await?;
         }
 
         let group = group.to_owned();
         self.on_host(move |host| host.cgroups.remove_if_empty(&group)).await;
         Ok(())
+    }
+
+    /// The sandboxes whose cgroups are below `group`.
+    ///
+    /// # Errors
+    /// The runtime does not answer.
+    pub async fn sandboxes_below(&self, group: &str) -> Result<Vec<PodSandbox>, CriError> {
+        let mut sandboxes = self.list_pod_sandbox(&PodSandboxFilter::default()).await?;
+        sandboxes.retain(|sandbox| {
+            let parent = sandbox.annotations.get(CGROUP_PARENT);
+            parent.is_some_and(|parent| Path::new(parent).starts_with(group))
+        });
+        Ok(sandboxes)
     }
 
     /// A sandbox's configuration with the cgroup path that the runtime expects.

@@ -108,8 +108,13 @@ impl Machine {
         state.lock().map(|()| state)
     }
 
+    /// The directory of its own records, among them its user and group IDs.
+    pub fn state_dir(&self) -> PathBuf {
+        self.root.join(STATE)
+    }
+
     fn file(&self, name: &str) -> PathBuf {
-        self.root.join(STATE).join(name)
+        self.state_dir().join(name)
     }
 
     /// The name of its cgroup and systemd scope.

@@ -46,7 +46,7 @@ pub use propagation::{is_on_shared_mount, prepare_propagation};
 pub use runtime::{Config, CreateContainer, Event, Events, Runtime};
 pub use session::{Session, StreamOptions};
 pub use shim::shim_main;
-pub use shutdown::stop_containers;
+pub use shutdown::{LiveContainer, end_shims};
 pub use state::{OomRecord, check_records, layers_in_use};
 pub use sys::unacknowledged_bytes;
 

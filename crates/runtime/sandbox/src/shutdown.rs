@@ -1,49 +1,126 @@
-//! Stops containers gracefully without a runtime or a kubelet, for a machine that shuts down while
-//! those are not running.
+//! Reaches the containers of a state directory without a runtime or a kubelet, to stop them while
+//! those are not running. All calls block.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::path::Path;
+use std::time::Duration;
 
+use knarr_sandbox_core::generate::exec_process;
+use knarr_sandbox_core::spec::{ContainerSpec, Stdio};
+use serde::Deserialize;
 use tracing::warn;
 
 use crate::protocol::{self, Exit, Reply, Request};
-use crate::state::{self, ContainerDir, SandboxDir, SpecOnly};
+use crate::state::{self, ContainerDir, SandboxDir};
+use crate::sys;
 
-/// How long shims get to report the exits after SIGKILL, and to end.
+/// How long shims get to report an exit after SIGKILL, and to end.
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The exit code of a process that SIGTERM has ended.
 const TERMINATED: i32 = 143;
 
-/// Sends all containers of the state directories their stop signal, kills those that outlast
-/// `grace`, and ends their shims. Records and exit statuses stay for the next runtime.
-///
-/// A failure is logged, and does not keep the other containers from stopping.
-pub fn stop_containers(state_dirs: &[PathBuf], grace: Duration) {
-    let deadline = Instant::now() + grace + ENDS_WITHIN;
-    let sandboxes: Vec<SandboxDir> = state_dirs.iter().flat_map(|dir| sandboxes(dir)).collect();
+/// A container that has not exited, and whose shim listens.
+#[derive(Debug)]
+pub struct LiveContainer {
+    sandbox: SandboxDir,
+    id: String,
+    record: Record,
+}
 
-    let mut stops = Vec::new();
-    let mut interrupted = Vec::new();
-    for sandbox in &sandboxes {
-        for id in logged(&sandbox.0, sandbox.container_ids()).unwrap_or_default() {
-            let container = sandbox.container(&id);
-            if !container.exit().exists() {
-                interrupted.push(container);
+/// The part of `container.json` that a stop needs.
+#[derive(Debug, Deserialize)]
+struct Record {
+    spec: ContainerSpec,
+    config: Annotated,
+}
+
+#[derive(Debug, Deserialize)]
+struct Annotated {
+    #[serde(default)]
+    annotations: BTreeMap<String, String>,
+}
+
+impl LiveContainer {
+    /// The containers of a state directory. One that cannot be read is logged and left out.
+    pub fn list(state_dir: &Path) -> Vec<Self> {
+        let mut containers = Vec::new();
+        for sandbox in sandboxes(state_dir) {
+            if logged(&sandbox.0, protocol::connect(&sandbox.0)).is_none() {
+                continue;
             }
-            stops.extend(logged(&sandbox.0, begin_stop(sandbox, id, grace)));
+
+            for id in logged(&sandbox.0, sandbox.container_ids()).unwrap_or_default() {
+                let dir = sandbox.container(&id);
+                if !dir.exit().exists()
+                    && let Some(record) = logged(&dir.0, state::read(&dir.record()))
+                {
+                    containers.push(Self { sandbox: sandbox.clone(), id, record });
+                }
+            }
+        }
+        containers
+    }
+
+    /// Its ID.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Its CRI annotations.
+    pub fn annotations(&self) -> &BTreeMap<String, String> {
+        &self.record.config.annotations
+    }
+
+    /// Runs a command without streams, kills it after `timeout`, and returns its exit code.
+    ///
+    /// # Errors
+    /// The command cannot be run.
+    pub fn exec(&self, command: &[String], timeout: Duration) -> io::Result<i32> {
+        let process = Box::new(exec_process(&self.record.spec, command, Stdio::Pipes));
+        let timeout_ms = Some(milliseconds(timeout));
+        let request = Request::Exec { id: self.id.clone(), process, timeout_ms };
+        let null = sys::open_null()?;
+        let socket = send(&self.sandbox, &request, &[null.as_fd(); 3])?;
+
+        let reply = match receive(&socket, timeout)? {
+            Reply::Started { .. } => receive(&socket, timeout)?,
+            reply => reply,
+        };
+        match reply {
+            Reply::ExecExited { code, .. } => Ok(code),
+            Reply::StartFailed { message } => Err(io::Error::other(message)),
+            other => Err(io::Error::other(format!("the pod shim replied {other:?}"))),
         }
     }
-    wait_for_replies(&stops, deadline);
 
-    let shut_down = |sandbox: &SandboxDir| logged(&sandbox.0, send(sandbox, &Request::Shutdown));
-    let shutdowns: Vec<OwnedFd> = sandboxes.iter().filter_map(shut_down).collect();
-    wait_for_replies(&shutdowns, Instant::now() + ENDS_WITHIN);
+    /// Sends the stop signal, and SIGKILL after `grace`. The exit status stays for the next
+    /// runtime.
+    ///
+    /// # Errors
+    /// The shim does not confirm the exit.
+    pub fn stop(&self, grace: Duration) -> io::Result<()> {
+        let signal = self.record.spec.stop_signal;
+        let timeout_ms = milliseconds(grace);
+        let request = Request::Stop { id: self.id.clone(), signal, timeout_ms };
+        receive(&send(&self.sandbox, &request, &[])?, grace)?;
 
-    for container in &interrupted {
-        logged(&container.0, mark_interrupted(container));
+        let dir = self.sandbox.container(&self.id);
+        logged(&dir.0, mark_interrupted(&dir));
+        Ok(())
+    }
+}
+
+/// Ends the shims of a state directory whose containers have exited. A failure is logged.
+pub fn end_shims(state_dir: &Path) {
+    let sandboxes = sandboxes(state_dir);
+    let request = |sandbox: &SandboxDir| logged(&sandbox.0, send(sandbox, &Request::Shutdown, &[]));
+    let sockets: Vec<OwnedFd> = sandboxes.iter().filter_map(request).collect();
+
+    for socket in sockets {
+        logged(state_dir, receive(&socket, Duration::ZERO));
     }
 }
 
@@ -66,29 +143,21 @@ fn sandboxes(state_dir: &Path) -> Vec<SandboxDir> {
     ids.iter().flatten().map(|id| SandboxDir::new(state_dir, id)).collect()
 }
 
-/// The shim replies on the returned socket when the container has ended.
-fn begin_stop(sandbox: &SandboxDir, id: String, grace: Duration) -> io::Result<OwnedFd> {
-    let SpecOnly { spec } = state::read(&sandbox.container(&id).record())?;
-    let timeout_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
-    send(sandbox, &Request::Stop { id, signal: spec.stop_signal, timeout_ms })
+fn milliseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn send(sandbox: &SandboxDir, request: &Request) -> io::Result<OwnedFd> {
+fn send(sandbox: &SandboxDir, request: &Request, fds: &[BorrowedFd<'_>]) -> io::Result<OwnedFd> {
     let socket = protocol::connect(&sandbox.0)?;
-    protocol::send_request(&socket, request, &[])?;
+    protocol::send_request(&socket, request, fds)?;
     Ok(socket)
 }
 
-fn wait_for_replies(sockets: &[OwnedFd], deadline: Instant) {
-    for socket in sockets {
-        // A timeout of zero would mean none.
-        let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-        let reply =
-            protocol::answer_within(socket, left).and_then(|()| protocol::receive::<Reply>(socket));
-        if let Err(error) = reply {
-            warn!(%error, "a pod shim did not confirm the stop of its containers");
-        }
-    }
+/// The reply to a request that takes up to `duration`.
+fn receive(socket: &OwnedFd, duration: Duration) -> io::Result<Reply> {
+    protocol::answer_within(socket, duration.saturating_add(ENDS_WITHIN))?;
+    let (reply, _) = protocol::receive(socket)?.ok_or(io::ErrorKind::UnexpectedEof)?;
+    Ok(reply)
 }
 
 /// Logs an error, unless it only shows that the shim has ended already.

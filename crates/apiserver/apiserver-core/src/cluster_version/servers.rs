@@ -34,6 +34,8 @@ pub struct Announcement {
     pub is_serving: bool,
     /// Whether its gateway and its autoscaler wake a workload on a request. False up to 0.4.
     pub wakes_workloads: bool,
+    /// The newest state format that it reads. 0 up to 0.5.
+    pub state_format: u32,
 }
 
 impl Announcement {
@@ -125,11 +127,7 @@ impl Servers {
 
     /// Who keeps the cluster from changing to a version, and why.
     pub fn change_obstacle(&self, version: KubernetesVersion) -> Option<String> {
-        let mut causes = Vec::new();
-        for name in &self.silent {
-            causes.push(format!("{name} is down or runs an older release"));
-        }
-
+        let mut causes = self.silent_causes();
         for server in self.announced.values() {
             let name = server.name();
             if !server.supported.contains(&version.minor()) {
@@ -140,6 +138,19 @@ impl Servers {
         }
 
         (!causes.is_empty()).then(|| causes.join("; "))
+    }
+
+    /// Who keeps the store from being migrated to a state format, and why.
+    pub fn migration_obstacle(&self, format: u32) -> Option<String> {
+        let mut causes = self.silent_causes();
+        let older = self.announced.values().filter(|server| server.state_format < format);
+        causes.extend(older.map(|server| format!("{} is not upgraded", server.name())));
+
+        (!causes.is_empty()).then(|| causes.join("; "))
+    }
+
+    fn silent_causes(&self) -> Vec<String> {
+        self.silent.iter().map(|name| format!("{name} is down or runs an older release")).collect()
     }
 
     /// Why the server with this ID must not stop now.
@@ -208,6 +219,7 @@ mod tests {
             requested: None,
             is_serving: true,
             wakes_workloads: true,
+            state_format: 6,
         }
     }
 
@@ -231,6 +243,19 @@ mod tests {
             is_up: role.is_uppercase(),
         });
         Servers::of_group(state, members.collect())
+    }
+
+    #[test]
+    fn migration_waits_until_every_server_is_up_and_upgraded() {
+        let mut state = serving(3);
+        assert_eq!(group(&state, "VVV").migration_obstacle(6), None);
+        assert!(group(&state, "VVv").migration_obstacle(6).unwrap().contains("member 3 is down"));
+
+        // What release 0.5.0 announces.
+        let old = r#"{"host":"s2","address":"10.0.0.2","supported":[36,37],"is_serving":true}"#;
+        put(&mut state, &Announcement::key("2"), old);
+        let obstacle = group(&state, "VVV").migration_obstacle(6);
+        assert_eq!(obstacle.unwrap(), "the server s2 (10.0.0.2) is not upgraded");
     }
 
     #[test]

@@ -13,6 +13,7 @@ use knarr_typed_core::k8s_openapi::api::core::v1::{
 };
 use knarr_typed_core::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use knarr_typed_core::{Container, Pod};
+use serde::{Deserialize, Serialize};
 
 use crate::error::SpecError;
 use crate::pod::expansion::Budget;
@@ -23,8 +24,9 @@ pub fn probe_user_agent(version: KubernetesVersion) -> String {
     format!("kube-probe/{version}")
 }
 
-/// The action of a probe or a lifecycle hook.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The action of a probe or a lifecycle hook. A [`crate::stop_plan::StopPlan`] stores it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub enum Check {
     /// Run a command in the container.
     Exec(Vec<String>),
@@ -51,7 +53,7 @@ pub enum Check {
 }
 
 /// An HTTP GET request.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HttpGet {
     /// HTTP or HTTPS. The certificate is not verified.
     pub scheme: Scheme,
@@ -66,7 +68,7 @@ pub struct HttpGet {
 }
 
 /// The scheme of an HTTP check.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scheme {
     /// Plain HTTP.
     #[default]

@@ -12,6 +12,8 @@ pub mod logs;
 pub mod mounts;
 mod oom;
 pub mod running_pods;
+pub mod start_error;
+pub mod stop_plan;
 pub mod swap;
 pub mod sysctls;
 pub mod termination;

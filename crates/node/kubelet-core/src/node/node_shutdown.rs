@@ -27,6 +27,15 @@ pub fn grace_periods(whole: u64, critical: u64) -> Vec<GracePeriod> {
     if whole == 0 { Vec::new() } else { [others, critical].into() }
 }
 
+/// The upper limits of the Pods' own grace periods at a reboot. Together they stay below the 30
+/// minutes after which systemd forces it.
+pub fn reboot_periods() -> [GracePeriod; 2] {
+    [
+        GracePeriod { priority: 0, seconds: 15 * 60 },
+        GracePeriod { priority: CRITICAL_PRIORITY, seconds: 5 * 60 },
+    ]
+}
+
 /// The index of a Pod's period in `periods`, which are sorted by priority.
 pub fn period_of(pod: &Pod, periods: &[GracePeriod]) -> usize {
     let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);

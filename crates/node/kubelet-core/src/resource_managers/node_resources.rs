@@ -35,6 +35,8 @@ pub struct Reservations {
     pub kube: ResourceList,
     /// The cgroups on which the reservations are enforced.
     pub enforcement: Enforcement,
+    /// Whether [`Self::apply_default`] may reserve memory.
+    pub has_default: bool,
 }
 
 /// The cgroups on which node allocatable is enforced (`enforceNodeAllocatable`).
@@ -81,6 +83,19 @@ pub fn reserved(config: &BTreeMap<String, String>) -> Result<ResourceList, Confi
 }
 
 impl Reservations {
+    /// Reserves a twentieth of the memory for knarr, from 64 MiB to 1 GiB, if nothing is reserved.
+    /// Otherwise Pods within their limits could leave it none.
+    pub fn apply_default(&mut self, capacity: &ResourceList) {
+        if self.has_default
+            && self.system.is_empty()
+            && self.kube.is_empty()
+            && let Some(memory) = capacity.get("memory")
+        {
+            let mebibytes = (memory.value() / (20 << 20)).clamp(64, 1024);
+            self.kube.insert("memory".to_owned(), Quantity::from_bytes(mebibytes << 20));
+        }
+    }
+
     /// Parses `enforceNodeAllocatable`.
     ///
     /// # Errors
@@ -300,6 +315,22 @@ mod tests {
     }
 
     /// The rules of upstream's `ValidateKubeletConfiguration`.
+    #[test]
+    fn default_reserves_a_twentieth_of_the_memory_unless_anything_is_reserved() {
+        let list = |name: &str, amount: &str| [(name.to_owned(), amount.parse().unwrap())].into();
+        let reserved = |mut reservations: Reservations, memory: &str| {
+            reservations.apply_default(&list("memory", memory));
+            reservations.kube.get("memory").map(ToString::to_string)
+        };
+        let new_node = || Reservations { has_default: true, ..Reservations::default() };
+
+        for (memory, expected) in [("512Mi", "64Mi"), ("10Gi", "512Mi"), ("1Ti", "1Gi")] {
+            assert_eq!(reserved(new_node(), memory).unwrap(), expected);
+        }
+        assert_eq!(reserved(Reservations { system: list("cpu", "1"), ..new_node() }, "1Gi"), None);
+        assert_eq!(reserved(Reservations::default(), "1Gi"), None);
+    }
+
     #[test]
     fn enforce_node_allocatable_is_validated_and_sets_cgroup_limits() {
         let (_, mut reservations, _) = example();

@@ -265,7 +265,10 @@ fn terminated(view: &PodView<'_>, run: &ContainerStatus) -> Value {
     let mut ended = json!({"exitCode": run.exit_code, "reason": reason,
         "startedAt": nanos(run.started_at), "finishedAt": nanos(run.finished_at),
         "containerID": view.container_id(run)});
-    if !run.message.is_empty() {
+    if reason == "StartError" && !run.message.is_empty() {
+        let message = crate::start_error::start_error(view.pod, &run.metadata.name, &run.message);
+        ended["message"] = trimmed(view, &message).into();
+    } else if !run.message.is_empty() {
         ended["message"] = trimmed(view, &run.message).into();
     }
     json!({"terminated": ended})

@@ -86,7 +86,12 @@ impl VolumeDirs {
     /// Restores the link to a volume on another disk, which a reinstalled node has lost.
     pub(super) fn adopt(&self, path: &Path) -> io::Result<()> {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if !is_volume_name(name) || self.has_entry(name)? {
+        if !is_volume_name(name) {
+            return Ok(());
+        }
+
+        path.parent().map_or(Ok(()), |parent| make_private(parent).map(drop).or_else(absent))?;
+        if self.has_entry(name)? {
             return Ok(());
         }
         fs::create_dir_all(&self.0)?;
@@ -127,6 +132,7 @@ impl VolumeDirs {
             return Err(io::Error::other(format!("{path:?} exists already: move it away")));
         }
 
+        make_private(parent)?;
         self.mark_incomplete(name)?;
         // A volume on another disk is found through a link in the volumes directory.
         if fs::canonicalize(parent)? != fs::canonicalize(&self.0)? {
@@ -158,6 +164,13 @@ impl VolumeDirs {
         let parent = request.node_path.as_ref().map_or(&*self.0, Path::new);
         if let Err(message) = self.check_disk(parent, request.size) {
             return Creation::Unavailable(message);
+        }
+        if request.node_path.is_some() && make_private(parent).is_ok_and(|is_private| !is_private) {
+            return Creation::Unavailable(format!(
+                "every user of the node could read a volume in {parent:?}, and knarr does not \
+                 change the mode of a directory with other files: run `chmod 700` on it, or use an \
+                 empty one as nodePath"
+            ));
         }
 
         let filled = self.begin(name, parent).and_then(|path| {
@@ -274,6 +287,25 @@ pub(super) fn make_empty_volume(dir: &Path) -> io::Result<()> {
     sync(dir)
 }
 
+/// Closes a directory of volumes to the node's other users, since any user may write to a volume.
+/// Returns false for an open one that also holds other files, such as `/tmp`.
+fn make_private(dir: &Path) -> io::Result<bool> {
+    // Access for a group alone is the administrator's choice.
+    if fs::metadata(dir)?.permissions().mode() & 0o001 == 0 {
+        return Ok(true);
+    }
+
+    for entry in fs::read_dir(dir)? {
+        let name = entry?.file_name().display().to_string();
+        let is_own = name.contains("pvc-") || is_snapshot_name(&name) || name == "lost+found";
+        if !is_own {
+            return Ok(false);
+        }
+    }
+    fs::set_permissions(dir, Permissions::from_mode(0o700))?;
+    Ok(true)
+}
+
 fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
@@ -354,6 +386,24 @@ mod tests {
 
         assert!(matches!(fixture.create("pvc-a", None), Creation::Failed(_)));
         assert!(fixture.disk.join("pvc-a/data").exists());
+    }
+
+    #[test]
+    fn directory_on_another_disk_is_made_private_unless_it_is_shared() {
+        let fixture = Fixture::with_data();
+        let mode = || fs::metadata(&fixture.disk).unwrap().permissions().mode() & 0o777;
+        let open = || fs::set_permissions(&fixture.disk, Permissions::from_mode(0o755)).unwrap();
+        assert_eq!(mode(), 0o700);
+
+        open();
+        fixture.dirs.adopt(&fixture.disk.join("pvc-a")).unwrap();
+        assert_eq!(mode(), 0o700);
+
+        open();
+        fs::write(fixture.disk.join("notes"), "").unwrap();
+        let refused = fixture.create("pvc-b", None);
+        assert!(matches!(refused, Creation::Unavailable(why) if why.contains("chmod 700")));
+        assert_eq!(mode(), 0o755);
     }
 
     #[test]

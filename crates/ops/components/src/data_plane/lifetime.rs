@@ -125,11 +125,7 @@ pub(super) fn has_rival(owner: &Owner) -> bool {
 }
 
 fn own_unit() -> Option<String> {
-    std::env::var_os("INVOCATION_ID")?;
-
-    // A service such as cron passes its variables on. A child node counts as its parent.
-    let pids = [std::process::id(), std::os::unix::process::parent_id()].map(|it| it.to_string());
-    if std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|main| !pids.contains(&main)) {
+    if !process::is_service() {
         return None;
     }
 

@@ -12,18 +12,18 @@ use super::cluster_file::{ClusterFile, REGISTRIES};
 use super::select::Selected;
 use super::{Line, NO_VALUE, RENAMED, Setting, Settings, flag, format_flag, with_current_names};
 use crate::allocations::{Allocator, GATEWAY_PORTS, create_data_dir};
-use crate::last_flags;
 use crate::local::UpFlags;
-use crate::named_clusters::KIND_MARKER;
+use crate::named_clusters::{Caller, KIND_MARKER};
 use crate::remembered::{self, Flags, ONE_OFF, Remembered, is_secret};
+
+/// Flags that a server needs only for its first start.
+const JOINING: [&str; 3] = ["join", "token", "token-file"];
 
 /// The plan for one start.
 #[derive(Debug, Default)]
 pub struct Start {
-    /// What to remember afterwards; `None` for a cluster that remembers nothing.
-    pub remembered: Option<Remembered>,
-    /// What such a cluster records instead.
-    pub last_flags: Flags,
+    /// What to remember afterwards.
+    pub remembered: Remembered,
     /// The path and text of kind's or k3d's file, for child processes.
     pub(super) cluster_file: Option<String>,
     /// The flags to add to the command line.
@@ -38,17 +38,24 @@ impl Start {
         line: &Line<'_>,
         selected: &Selected,
         file: Option<ClusterFile>,
+        caller: &Caller,
         hints: &mut Vec<String>,
     ) -> Result<Self, Fatal> {
         let data_dir = std::path::absolute(&selected.data_dir)?;
         let mut given = remembered::command_line_flags(line.root, line.args);
+        let is_local = selected.allocations.is_some();
+        let is_unit = caller.is_service && !is_local;
+
         let mut state = match Remembered::read(&data_dir)? {
-            None => first_state(&given, selected, file.is_some())?,
-            state => state,
+            Some(state) => state,
+            None => first_state(&given, selected, file.is_some(), is_unit)?,
         };
+        if is_unit {
+            state.from_unit.clear();
+        }
         forget(line.command, given.get("forget").map_or(&[], Vec::as_slice), &mut state, hints)?;
         if file.is_none() {
-            require_kind_settings(&data_dir, state.as_ref())?;
+            require_kind_settings(&data_dir, &state)?;
         }
 
         if given.contains_key("kind-syntax") && has_run(&data_dir) {
@@ -57,10 +64,6 @@ impl Start {
         }
 
         let mut start = Self { data_dir, ..Self::default() };
-        let Some(mut state) = state else {
-            return Ok(Self { last_flags: last_flags::select(given), ..start });
-        };
-
         if file.is_some() {
             state.from_file.clear();
         }
@@ -88,36 +91,20 @@ impl Start {
             given.remove("config");
         }
 
-        state.flags.extend(given);
-        for (name, values) in state.all() {
-            if is_secret(&name, &values) {
-                hints.push(format!("--{name} is not remembered: it may be secret"));
-            }
+        if is_unit {
+            state.flags.retain(|name, _| !given.contains_key(name));
+            state.from_unit = given;
+        } else {
+            state.flags.extend(given);
         }
-        state.retain(|name, values| !ONE_OFF.contains(&name) && !is_secret(name, values));
-        Ok(Self { remembered: Some(state), flags: effective_flags, ..start })
-    }
+        state.retain(|name, _| !ONE_OFF.contains(&name) && (is_local || !JOINING.contains(&name)));
 
-    /// Warns of the flags of the last start that no source has set in the `merged` command line.
-    pub(super) fn dropped_flags(&self, line: &Line<'_>, merged: &[String]) -> Option<String> {
-        let current = remembered::command_line_flags(line.root, merged);
-        let dropped = last_flags::read(&self.data_dir).and_then(|mut last| {
-            last.retain(|name, _| !current.contains_key(name) && line.takes(name));
-            command_line(line.command, &last)
-        });
-
-        match dropped {
-            Ok(args) if args.is_empty() => None,
-            Ok(args) => Some(format!(
-                "warning: this start lacks flags of the previous one: {}; to keep them, restart \
-                 with them, or put them in {}",
-                args.join(" "),
-                super::FILE
-            )),
-            Err(Fatal(error)) => {
-                Some(format!("warning: cannot compare the flags with the previous start: {error}"))
-            }
+        let secrets = state.all().into_iter().filter(|(name, values)| is_secret(name, values));
+        for (name, _) in secrets.filter(|_| !is_unit) {
+            hints.push(format!("--{name} is not remembered: it may be secret"));
         }
+        state.retain(|name, values| !is_secret(name, values));
+        Ok(Self { remembered: state, flags: effective_flags, ..start })
     }
 
     /// The remembered configuration file.
@@ -190,13 +177,13 @@ impl Start {
     }
 }
 
-/// The state of a cluster that has remembered nothing so far; `None` if it stays so. An existing
-/// cluster of root may be started by a systemd unit, which decides its flags.
+/// The state of a cluster that has remembered nothing so far.
 fn first_state(
     given: &Flags,
     selected: &Selected,
     has_file: bool,
-) -> Result<Option<Remembered>, Fatal> {
+    is_unit: bool,
+) -> Result<Remembered, Fatal> {
     let is_new = !has_run(&selected.data_dir) || given.contains_key("server-number");
     let has_kind_syntax = given.contains_key("kind-syntax");
     let is_local = selected.allocations.is_some();
@@ -206,18 +193,15 @@ fn first_state(
         return Err(Fatal(message.to_owned()));
     }
 
-    let remembers = match is_new {
-        true => has_kind_syntax || has_file || is_local,
-        false => is_local && (has_kind_syntax || has_file || selected.selection.rootless.is_some()),
-    };
-    Ok(remembers
-        .then(|| Remembered { is_disposable: has_kind_syntax && is_new, ..Default::default() }))
+    // A unit's last command line was most likely its own.
+    let flags = if is_unit { Flags::new() } else { Remembered::last_flags(&selected.data_dir)? };
+    Ok(Remembered { is_disposable: has_kind_syntax && is_new, flags, ..Remembered::default() })
 }
 
 /// Flags are remembered once a cluster is ready. Without them, a cluster of `kind` would listen on
 /// all addresses, and its Pods would write to the host's paths.
-fn require_kind_settings(data_dir: &Path, state: Option<&Remembered>) -> Result<(), Fatal> {
-    let has_settings = state.is_some_and(|it| it.from_file.contains_key("kind-control-planes"));
+fn require_kind_settings(data_dir: &Path, state: &Remembered) -> Result<(), Fatal> {
+    let has_settings = state.from_file.contains_key("kind-control-planes");
     if has_settings || !data_dir.join(KIND_MARKER).exists() {
         return Ok(());
     }
@@ -235,19 +219,17 @@ fn has_run(data_dir: &Path) -> bool {
 fn forget(
     up: &Command,
     names: &[String],
-    state: &mut Option<Remembered>,
+    state: &mut Remembered,
     hints: &mut Vec<String>,
 ) -> Result<(), Fatal> {
-    let remembered_flags = state.as_ref().map(Remembered::all).unwrap_or_default();
+    let remembered_flags = state.all();
     for name in names.iter().map(|name| name.trim_start_matches('-')) {
         if name != "all" && !remembered_flags.contains_key(name) {
             flag(up, name).ok_or_else(|| Fatal(format!("--forget: there is no flag --{name}")))?;
             hints.push(format!("--forget has no effect on --{name}, which is not remembered"));
         }
 
-        if let Some(state) = state.as_mut() {
-            state.retain(|other, _| name != "all" && other != name);
-        }
+        state.retain(|other, _| name != "all" && other != name);
     }
     Ok(())
 }
@@ -303,14 +285,19 @@ mod tests {
 
     /// Runs a start of root's up to readiness. Returns the flags that were added, and the hints.
     fn start(base: &Path, flags: &str) -> Result<(String, String), String> {
+        start_as(&caller(base, Owner::Root), base, flags)
+    }
+
+    fn start_as_unit(base: &Path, flags: &str) -> (String, String) {
+        start_as(&Caller { is_service: true, ..caller(base, Owner::Root) }, base, flags).unwrap()
+    }
+
+    fn start_as(caller: &Caller, base: &Path, flags: &str) -> Result<(String, String), String> {
         let dir = base.join("root/knarr");
-        let caller = caller(base, Owner::Root);
-        let completed = complete(&format!("up --data-dir={} {flags}", dir.display()), &caller)?;
+        let completed = complete(&format!("up --data-dir={} {flags}", dir.display()), caller)?;
         knarr::check_arguments(&completed.args).unwrap();
         fs::create_dir_all(knarr_os::paths::store(&dir)).unwrap();
-        let start = completed.start.unwrap();
-        start.remembered.iter().for_each(|it| it.write(&dir).unwrap());
-        last_flags::write(&start.last_flags, &dir).unwrap();
+        completed.start.unwrap().remembered.write(&dir).unwrap();
         let added = completed.args[2..].iter().take_while(|arg| !arg.starts_with("--data-dir"));
         Ok((added.cloned().collect::<Vec<_>>().join(" "), completed.hints.join("\n")))
     }
@@ -343,11 +330,11 @@ mod tests {
     }
 
     #[test]
-    fn default_cluster_of_a_plain_up_never_remembers() {
+    fn default_cluster_remembers_its_flags_and_refuses_a_cluster_file() {
         let base = tempfile::tempdir().unwrap();
-        for flags in ["--nodes 2", "--kind-syntax --nodes 3", ""] {
-            assert_eq!(start(base.path(), flags).unwrap().0, "", "{flags}");
-        }
+        start(base.path(), "--max-pods 7 --join https://192.0.2.1:2380 --token-file /t").unwrap();
+        assert_eq!(start(base.path(), "").unwrap().0, "--max-pods=7");
+
         let file = base.path().join("kind.yaml");
         fs::write(&file, "apiVersion: kind.x-k8s.io/v1alpha4\nkind: Cluster").unwrap();
         let refused = start(base.path(), &format!("--config={}", file.display())).unwrap_err();
@@ -355,39 +342,44 @@ mod tests {
     }
 
     #[test]
-    fn plain_up_warns_once_of_dropped_flags_without_their_secrets() {
+    fn flag_that_is_removed_from_a_unit_loses_its_effect() {
         let base = tempfile::tempdir().unwrap();
-        let hints = |flags: &str| start(base.path(), flags).unwrap().1;
-        let record = base.path().join("root/knarr/last-flags.json");
-        let config = base.path().join("config.yaml");
-        fs::write(&config, "max-pods: 7").unwrap();
+        let by_hand = |flags| start(base.path(), flags).unwrap().0;
+        let by_unit = |flags| start_as_unit(base.path(), flags).0;
 
-        let first = "-d --nodes 2 --registry -p 8080:80 --max-pods 7 --selinux --node-name a \
-                     --initial-cluster-token hunter2";
-        assert_eq!(hints(first), "");
-        assert!(!fs::read_to_string(&record).unwrap().contains("hunter2"));
-
-        let second = format!("--selinux --config {}", config.display());
-        let dropped =
-            "one: --initial-cluster-token=REDACTED --nodes=2 --publish=8080:80 --registry";
-        let warning = hints(&second);
-        assert!(warning.contains(dropped) && !warning.contains("--selinux"), "{warning}");
-        assert_eq!(hints(&second), "");
-
-        fs::write(&record, "").unwrap();
-        assert!(hints("").contains("cannot compare"));
-        assert_eq!(hints(""), "");
+        by_hand("--selinux --max-pods 7");
+        assert_eq!(by_unit("--max-pods 8 --nodes 2"), "--selinux");
+        assert_eq!(by_hand(""), "--max-pods=8 --nodes=2 --selinux");
+        assert_eq!(by_unit(""), "--selinux");
+        assert_eq!(by_hand(""), "--selinux");
     }
 
     #[test]
-    fn named_cluster_of_a_release_remembers_only_after_create_cluster() {
+    fn last_flags_of_format_5_are_remembered_outside_a_unit() {
+        let with_record = |text: &str| {
+            let base = tempfile::tempdir().unwrap();
+            fs::create_dir_all(base.path().join("root/knarr/store")).unwrap();
+            fs::write(base.path().join("root/knarr/last-flags.json"), text).unwrap();
+            base
+        };
+        let record = r#"{"initial-cluster-token":["REDACTED"],"max-pods":["7"]}"#;
+
+        let base = with_record(record);
+        assert_eq!(start(base.path(), "").unwrap().0, "--max-pods=7");
+        assert!(!base.path().join("root/knarr/last-flags.json").exists());
+        assert_eq!(start(base.path(), "").unwrap().0, "--max-pods=7");
+
+        assert_eq!(start_as_unit(with_record(record).path(), "").0, "");
+        assert!(start(with_record("").path(), "").unwrap_err().contains("last-flags.json"));
+    }
+
+    #[test]
+    fn existing_cluster_does_not_become_disposable() {
         let base = tempfile::tempdir().unwrap();
         fs::create_dir_all(knarr_os::paths::store(&base.path().join("root/knarr-a"))).unwrap();
-        let remembered = |line| {
-            complete(line, &caller(base.path(), Owner::Root)).unwrap().start.unwrap().remembered
-        };
-        assert_eq!(remembered("up --name a --nodes 2"), None);
-        assert!(!remembered("up --name a --kind-syntax").unwrap().is_disposable);
+
+        let completed = complete("up --name a --kind-syntax", &caller(base.path(), Owner::Root));
+        assert!(!completed.unwrap().start.unwrap().remembered.is_disposable);
     }
 
     #[test]
@@ -447,7 +439,7 @@ mod tests {
         assert!(up("-d").is_err_and(|error| error.contains("lacks its settings")));
 
         let created = up(&format!("--config={}", file.display())).unwrap();
-        created.start.unwrap().remembered.unwrap().write(&dir).unwrap();
+        created.start.unwrap().remembered.write(&dir).unwrap();
         assert!(up("-d").unwrap().args.iter().any(|arg| arg == "--private-host-paths"));
         assert!(up("--forget all").is_err());
     }
