@@ -16,7 +16,7 @@ pub use self::tree::{Finding, Sink, write_live_tree, write_tree};
 pub use self::write::{Encoded, append, append_file};
 use crate::Attributes;
 
-/// The most extents of a file. The last one takes in the rest, with its holes.
+/// The most extents of a file. Beyond that, its smallest holes are stored as zeros.
 const MAX_EXTENTS: usize = 1 << 16;
 const BLOCK: usize = 512;
 const SPARSE_MAJOR: &str = "GNU.sparse.major";

@@ -1,5 +1,7 @@
 //! Turns a tree into members.
 
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::ops::Range;
@@ -114,7 +116,7 @@ impl Target for Members<'_> {
             Content::File { file, size } => {
                 return self.add(
                     entry,
-                    Kind::File { size, extents: extents(file, size)? },
+                    Kind::File { size, extents: extents(file, size, MAX_EXTENTS)? },
                     Some(file),
                 );
             }
@@ -140,12 +142,27 @@ impl Target for Members<'_> {
     }
 }
 
-fn extents(file: &File, size: u64) -> io::Result<Vec<Range<u64>>> {
-    let mut extents: Vec<Range<u64>> = Vec::new();
-    while let Some(data) = next_data(file, extents.last().map_or(0, |last| last.end), size)? {
-        let end = if extents.len() + 1 < MAX_EXTENTS { data.end } else { size };
-        extents.push(data.start..end);
+/// At most `max` extents that cover a file's data, and leave out its largest holes.
+fn extents(file: &File, size: u64, max: usize) -> io::Result<Vec<Range<u64>>> {
+    let Some(mut span) = next_data(file, 0, size)? else { return Ok(Vec::new()) };
+
+    let mut largest_holes = BinaryHeap::new();
+    while let Some(data) = next_data(file, span.end, size)? {
+        largest_holes.push(Reverse((data.start - span.end, span.end)));
+        if largest_holes.len() == max {
+            largest_holes.pop();
+        }
+        span.end = data.end;
     }
+
+    let mut holes = largest_holes.into_vec();
+    holes.sort_unstable_by_key(|Reverse((_, start))| *start);
+    let mut extents = Vec::new();
+    for Reverse((length, start)) in holes {
+        extents.push(span.start..start);
+        span.start = start + length;
+    }
+    extents.push(span);
     Ok(extents)
 }
 
@@ -215,5 +232,29 @@ impl Read for Data<'_> {
             (self.extents, self.done) = (rest, 0);
         }
         Ok(length)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt as _;
+
+    use super::*;
+
+    #[test]
+    fn file_with_too_many_extents_keeps_its_largest_holes() {
+        const MIB: u64 = 1 << 20;
+        let file = tempfile::tempfile().unwrap();
+        for at in [1, 3, 20, 23, 90] {
+            file.write_all_at(&vec![1; 1 << 20], at * MIB).unwrap();
+        }
+        file.set_len(100 * MIB).unwrap();
+        let in_mib = |max| {
+            let extents = extents(&file, 100 * MIB, max).unwrap().into_iter();
+            Vec::from_iter(extents.map(|it| it.start / MIB..it.end / MIB))
+        };
+
+        assert_eq!(in_mib(5), [1..2, 3..4, 20..21, 23..24, 90..91]);
+        assert_eq!(in_mib(3), [1..4, 20..24, 90..91]);
     }
 }
