@@ -10,7 +10,7 @@ use knarr_api_core::ip::Cidr;
 use knarr_json_core::Value;
 use knarr_kube_proxy_core::Services;
 use knarr_lb_speaker_core::{
-    Cluster, EXCLUDED, Exclusion, Health, MAX_CANDIDATES, SPEAKER_STATUS, SpeakerStatus,
+    Cluster, EXCLUDED, Exclusion, Health, MAX_CANDIDATES, SPEAKER_STATUS, SpeakerStatus, WITHHELD,
 };
 use knarr_network_api_core::bgp_peer::BGP_PEERS;
 use knarr_network_api_core::ip_pool::{Announcement, IP_POOLS, IpPool};
@@ -18,7 +18,7 @@ use knarr_network_api_core::ip_pool::{Announcement, IP_POOLS, IpPool};
 use crate::finding::abbreviated_list;
 use crate::policies::put;
 use crate::traffic::service_name;
-use crate::{Code, Finding, NODES, Object, SERVICES, Snapshot};
+use crate::{Code, Finding, NODES, Object, SERVICES, Snapshot, backups};
 
 /// What a node does for an address, in the order of the output.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,6 +60,12 @@ pub(crate) fn of_address(
         serde_json::from_str(&format!("{tree}")).is_ok_and(|it: IpPool| it.contains(address))
     };
     let pool = Object::of(IP_POOLS, cluster.list(IP_POOLS, "").find(has_address)?);
+    if let Some(original) = pool.metadata().annotation(WITHHELD) {
+        let message = format!("no node may announce {address} of {}", pool.reference());
+        let cause = backups::restored_copy(original);
+        return Some(Finding::new(Code::AddressNotAnnounced, message).because([cause]));
+    }
+
     let nodes = cluster.listed(NODES, "")?;
     let view = speakers_view(service, &pool, &nodes, cluster)?;
     let announcement = view.pool_of(address)?.announcement;

@@ -20,6 +20,7 @@ mod acme;
 mod admission;
 mod announcers;
 mod autoscaling;
+pub mod backups;
 mod change;
 pub mod checks;
 mod code;

@@ -22,6 +22,7 @@ use serde::Deserialize;
 use crate::bgp::Routes;
 use crate::heartbeat::Peer;
 use crate::table::Table;
+use crate::withheld::unless_withheld;
 
 /// The number of candidate nodes per address; if the first fails, the next takes over. As many
 /// formerly ready nodes are remembered.
@@ -186,9 +187,9 @@ impl Cluster {
 
         let affects_all = match resource {
             NodeTable::NODES => self.nodes.apply(change)?,
-            IP_POOLS => self.pools.apply(change)?,
+            IP_POOLS => self.pools.apply(&unless_withheld(change)?)?,
             BGP_PEERS => {
-                self.routers.apply(change)?;
+                self.routers.apply(&unless_withheld(change)?)?;
                 false
             }
             // Services and EndpointSlices.

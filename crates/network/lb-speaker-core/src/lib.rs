@@ -21,6 +21,7 @@ mod layer2;
 mod status;
 mod table;
 pub mod virtual_ip;
+mod withheld;
 
 pub use cluster::{Cluster, EXCLUDED, Exclusion, MAX_CANDIDATES};
 pub use election::Duties;
@@ -29,6 +30,7 @@ pub use health::{Contact, HealthCheck, Host};
 pub use heartbeat::{Health, Heartbeat, INTERVAL, Liveness, MAX_HEARTBEAT, Peer, Peers, Report};
 pub use layer2::{Due, Layer2, Reaction, Standing};
 pub use status::{SPEAKER_STATUS, SpeakerStatus};
+pub use withheld::WITHHELD;
 
 /// The time since an arbitrary origin.
 pub type Time = core::time::Duration;

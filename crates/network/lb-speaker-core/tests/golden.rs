@@ -4,7 +4,7 @@
 //! SERVICE NODE…` for its endpoints, `gone KIND NAME`, `heard NODE`, `left NODE`, `wait
 //! MILLISECONDS`, `cut NODE` for one that cannot reach the API until `back NODE`); an empty line
 //! ends a step, and its answer are the lines that open with `=> `. Specs are YAML in one line;
-//! `router NAME SPEC` is a BGPPeer;
+//! `router NAME SPEC` is a BGPPeer, and `annotations` in its spec or a pool's go to the metadata;
 //! `ingress` in a Service's spec goes to its status. `KNARR_BLESS=1` rewrites the answers.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,7 +76,9 @@ impl Fixture {
                 self.apply(NodeTable::NODES, &node(name, &yaml(rest)), false);
             }
             "pool" | "router" => {
-                let object = json!({"metadata": {"name": name}, "spec": yaml(rest)});
+                let spec = yaml(rest);
+                let metadata = json!({"name": name, "annotations": spec["annotations"]});
+                let object = json!({"metadata": metadata, "spec": spec});
                 self.apply(if verb == "pool" { IP_POOLS } else { BGP_PEERS }, &object, false);
             }
             "service" => {

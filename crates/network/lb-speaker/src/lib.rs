@@ -28,6 +28,7 @@ use tracing::warn;
 
 pub use bgp::PodRouters;
 use bgp::{Passwords, Speakers};
+pub use knarr_lb_speaker_core::WITHHELD;
 pub use knarr_lb_speaker_core::virtual_ip::ApiState;
 use layer2::Announcer;
 use pod_routes::RouteCheck;

@@ -19,7 +19,8 @@ use crate::error::DiagnosisError;
 use crate::object::{metadata, singular};
 use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS};
 use crate::{
-    CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, helm, items, node, node_paths, pod, readiness,
+    CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, backups, helm, items, node, node_paths, pod,
+    readiness,
 };
 
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
@@ -195,6 +196,11 @@ impl<'a> Scan<'a> {
         if self.selector.is_empty() {
             for finding in helm::pending_releases(self.namespace, self.cluster) {
                 self.survey.add_finding(&finding, "secrets", &finding.objects, None);
+            }
+        }
+        if self.selector.is_empty() && self.namespace.is_empty() {
+            for finding in backups::problems(self.cluster) {
+                self.survey.add_finding(&finding, "configmaps", &finding.objects, None);
             }
         }
 

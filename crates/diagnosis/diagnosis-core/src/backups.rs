@@ -1,0 +1,58 @@
+//! Reports failing scheduled backups, and a restored copy that holds back. The servers publish both
+//! in one ConfigMap.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::ObjectKey;
+
+use crate::object::pairs;
+use crate::{Answer, CONFIG_MAPS, Code, Finding, Object, Snapshot};
+
+/// The ConfigMap's namespace.
+pub const NAMESPACE: &str = "kube-system";
+/// The ConfigMap's name.
+pub const NAME: &str = "knarr-backup-status";
+/// The key with the address of the cluster that this one is a restored copy of, while that answers.
+pub const ORIGINAL: &str = "original";
+const FAILURE: &str = "failure.";
+
+/// The key with the failure of a server's last scheduled backup.
+pub fn failure_key(server: &str) -> String {
+    let allowed = |c: char| if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' };
+    FAILURE.chars().chain(server.chars().map(allowed).take(200)).collect()
+}
+
+/// A finding for each key; none if the ConfigMap is absent, or may not be read.
+pub(crate) fn problems(cluster: &Snapshot) -> Vec<Finding> {
+    let path = CONFIG_MAPS.object_path(&ObjectKey::new(NAMESPACE, NAME), "");
+    let Some(Answer::Found(tree)) = cluster.peek(&path) else { return Vec::new() };
+    let status = Object::of(CONFIG_MAPS, tree);
+
+    let findings = pairs(status.data()).filter_map(|(key, text)| match key {
+        ORIGINAL => Some(restored_copy(text)),
+        _ => Some(failure(key.strip_prefix(FAILURE)?, text)),
+    });
+    findings.map(|finding| finding.about(status.reference())).collect()
+}
+
+/// `original` is the address at which the other cluster answers.
+pub(crate) fn restored_copy(original: &str) -> Finding {
+    let text = format!(
+        "this cluster was restored from a backup of another that still answers at {original}, so \
+         it leaves the virtual IP, the load balancer addresses and the backup destination to that"
+    );
+    Finding::new(Code::RestoredCopy, text).remedy(
+        "to take over, stop the other cluster's servers with `knarr down --stop-containers`; after \
+         a drill, remove this copy",
+    )
+}
+
+fn failure(server: &str, why: &str) -> Finding {
+    Finding::new(Code::BackupFailed, format!("the last scheduled backup of {server} failed: {why}"))
+        .remedy(format!(
+            "remove the cause, which that server's log has in full; if it makes no backups any \
+             more, remove the key {FAILURE}{server} from the ConfigMap"
+        ))
+}
