@@ -212,7 +212,7 @@ pub(crate) enum Command {
     Cni(CniFlags),
     /// Back up a control plane, running or stopped.
     ///
-    /// The backup holds the state, keys, tokens and configuration, and optionally local volumes.
+    /// The backup holds the state, keys, tokens and configuration, and all nodes' local volumes.
     Backup(BackupFlags),
     /// Restore a backup, or roll back a running cluster.
     Restore(RestoreFlags),

@@ -1,5 +1,7 @@
 //! Encrypted backups, volumes in backups, and restores.
 
+mod defaults;
+
 use std::fs;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -60,20 +62,26 @@ pub fn noise(size: usize) -> Vec<u8> {
     bytes
 }
 
-/// Backs up the volumes to `slow.knarr`, and runs `change` after the first MiB. Returns the
-/// backup's standard error.
+/// Backs up the volumes to `slow.knarr`, and runs `change` after the first MiB, which must make
+/// the backup fail. Returns its standard error.
 fn back_up_during(machine: &Machine, change: impl FnOnce()) -> String {
-    let mut command = machine.command("backup --volumes-only - @root");
+    let (is_complete, errors) = slow_backup(machine, "--volumes-only @root", change);
+    assert!(!is_complete && errors.contains("is incomplete"), "{errors}");
+    errors
+}
+
+/// Backs up to `slow.knarr`, and runs `change` after the first MiB. Returns whether the command
+/// succeeded, and its standard error.
+pub fn slow_backup(machine: &Machine, flags: &str, change: impl FnOnce()) -> (bool, String) {
+    let mut command = machine.command(&format!("backup - {flags}"));
     let mut backup = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut file = vec![0; 1 << 20];
     backup.stdout.as_mut().unwrap().read_exact(&mut file).unwrap();
 
     change();
     let output = backup.wait_with_output().unwrap();
-    let errors = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.success(), "{errors}");
     fs::write(machine.path("slow.knarr"), [file, output.stdout].concat()).unwrap();
-    errors
+    (output.status.success(), String::from_utf8(output.stderr).unwrap())
 }
 
 #[test]
@@ -96,7 +104,9 @@ fn files_that_change_during_a_backup_are_named_by_backup_check_and_restore() {
         assert!(names_both(&errors), "{errors}");
 
         fs::remove_dir_all(&directory).unwrap();
-        for command in ["restore --check", "restore"] {
+        let error = machine.knarr("restore --check @slow.knarr").failure();
+        assert!(error.contains("may be torn (1): pvc-a"), "{error}");
+        for command in ["restore --check --allow-incomplete", "restore"] {
             let outcome = machine.knarr(&format!("{command} @slow.knarr @root"));
             assert!(names_both(&outcome.err), "{outcome}");
             assert!(outcome.to_string().contains("missing or inconsistent: 2"), "{outcome}");
@@ -116,7 +126,7 @@ fn volume_that_is_deleted_during_a_backup_is_left_out() {
             directories.iter().for_each(|it| fs::remove_dir_all(it).unwrap());
         });
         assert!(errors.contains("volume pvc-b: files vanished"), "{errors}");
-        let check = machine.knarr("restore --check @slow.knarr").success();
+        let check = machine.knarr("restore --check --allow-incomplete @slow.knarr").success();
         assert!(check.contains("only local volumes: 1; WARNING"), "{check}");
     });
 }
@@ -150,7 +160,7 @@ fn encrypted_backup_restores_cluster_and_volumes_on_an_empty_host() {
         machine.kubectl("exec db -- cp /etc/hostname /data/rows");
         fs::write(machine.path("passphrase"), "correct horse\n").unwrap();
         let secret = "@all.knarr @data @root --passphrase-file @passphrase";
-        let backup = machine.knarr(&format!("backup --volumes {secret}"));
+        let backup = machine.knarr(&format!("backup {secret}"));
         assert_eq!(backup.err, "");
         assert!(fs::read(machine.path("all.knarr")).unwrap().starts_with(b"age-encryption.org"));
         let volume = machine.value("pvc/data", ".spec.volumeName");
@@ -161,8 +171,9 @@ fn encrypted_backup_restores_cluster_and_volumes_on_an_empty_host() {
         fs::rename(&directory, machine.path("lost")).unwrap();
         let is_used = || !machine.kubectl(&format!("get pv {volume} -o yaml")).contains("/unused:");
         eventually(PATIENCE, "the volume counts as used", is_used);
-        machine.knarr("backup --volumes @without.knarr @data @root").success();
+        machine.knarr("backup --volumes @without.knarr @data @root").failure();
         let check = machine.knarr("restore --check @without.knarr");
+        assert!(!check.status.success(), "{check}");
         assert!(check.err.contains("mount its disk") && check.out.contains("WARNING"), "{check}");
 
         machine.kubectl("create configmap later");
@@ -182,6 +193,8 @@ fn encrypted_backup_restores_cluster_and_volumes_on_an_empty_host() {
         assert_eq!(machine.kubectl("exec db -- stat -c %u,%s /data/rows"), "1000,3\n");
     });
 }
+
+const NO_SUCCESS: &str = "knarr_backup_last_success_timestamp_seconds 0\n";
 
 fn start_with_scheduled_volumes(machine: &Machine) -> Running {
     let mut command = machine.command(&format!("{UP} --backup-dir @backups --backup-volumes"));
@@ -204,13 +217,22 @@ fn scheduled_backup_includes_volumes_and_exports_its_warnings() {
         Outcome::of(Command::new("mount").args(["-t", "tmpfs", "none"]).arg(&mount_point))
             .success();
 
-        let up = start_with_scheduled_volumes(machine);
-        up.until_output("made a scheduled backup", 1);
+        let mut up = start_with_scheduled_volumes(machine);
+        up.until_output("made an incomplete scheduled backup", 1);
         up.line("Ready", |line| line.starts_with("Ready"));
         let metrics = machine.kubectl("get --raw /metrics");
+        assert!(metrics.contains(NO_SUCCESS) && metrics.contains("backup_failures_total 1\n"));
         for series in [r#"{reason="skipped"} 1"#, r#"{reason="changed"} 0"#] {
             assert!(metrics.contains(&format!("knarr_backup_last_warnings{series}\n")), "{series}");
         }
+        eventually(PATIENCE, "`why` names the volume", || {
+            machine.knarr("why -A @kubeconfig").out.contains("may be torn (1): pvc-a")
+        });
+
+        up.end(Signal::TERM);
+        let up = start_with_scheduled_volumes(machine);
+        up.line("Ready", |line| line.starts_with("Ready"));
+        assert!(machine.kubectl("get --raw /metrics").contains(NO_SUCCESS));
 
         Outcome::of(Command::new("umount").arg(&mount_point)).success();
         fs::remove_dir_all(&directory).unwrap();
@@ -248,7 +270,7 @@ fn last_copy_of_an_absent_volume_is_not_pruned() {
         fs::rename(&directory, machine.path("lost")).unwrap();
         let third = start("@every 1s");
         // The first one's pruning is over by then.
-        third.until_output("made a scheduled backup", 2);
+        third.until_output("made an incomplete scheduled backup", 2);
         assert!(only_copy.exists());
 
         fs::rename(machine.path("lost"), &directory).unwrap();
@@ -259,8 +281,8 @@ fn last_copy_of_an_absent_volume_is_not_pruned() {
 #[test]
 fn control_plane_is_backed_up_while_its_volumes_fail() {
     alone(|machine| {
-        let link = volume(machine, "pvc-a").with_file_name("pvc-b");
-        std::os::unix::fs::symlink(machine.path("unmounted/pvc-b"), link).unwrap();
+        fs::write(volume(machine, "pvc-a").join("rows"), noise(8 << 20)).unwrap();
+        defaults::mount_small_disk(machine, "backups");
 
         let up = start_with_scheduled_volumes(machine);
         up.until_output("backed up the control plane without its volumes", 1);
@@ -270,7 +292,7 @@ fn control_plane_is_backed_up_while_its_volumes_fail() {
 
         up.line("Ready", |line| line.starts_with("Ready"));
         let metrics = machine.kubectl("get --raw /metrics");
-        assert!(metrics.contains("knarr_backup_last_success_timestamp_seconds 0\n"));
+        assert!(metrics.contains(NO_SUCCESS));
     });
 }
 
@@ -321,12 +343,13 @@ fn in_place_restore_has_dry_run_confirmation_and_undo() {
         let mut python = Command::new("python3");
         python.args(["-c", decline]).arg(command.get_program()).args(command.get_args());
         assert!(Outcome::of(&mut python).failure().contains("Continue?"));
+        assert!(machine.knarr(restore).failure().contains("add --yes"));
         machine.kubectl("get configmap later");
 
-        let done = machine.knarr(restore).success();
+        let done = machine.knarr(&format!("{restore} --yes")).success();
         machine.try_kubectl("get configmap later").failure();
         let undo = done.lines().find_map(|line| line.strip_prefix("To undo: knarr "));
-        machine.knarr(undo.unwrap()).success();
+        machine.knarr(&format!("{} --yes", undo.unwrap())).success();
         machine.kubectl("get configmap later");
         for line in ["restore @early.knarr", "store restore --from=@data --at 5"] {
             machine.knarr(&format!("{line} --data-dir @new --dry-run")).success();

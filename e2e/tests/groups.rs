@@ -170,7 +170,8 @@ fn members_are_upgraded_one_by_one() {
         );
 
         let newer = newer_state(machine);
-        let restore = || machine.knarr(&format!("restore --in-place {newer} --data-dir @etcd-0"));
+        let restore =
+            || machine.knarr(&format!("restore --in-place -y {newer} --data-dir @etcd-0"));
         let refused = restore().failure();
         assert!(refused.contains("requires group version 2"), "{refused}");
 
@@ -526,7 +527,7 @@ fn running_control_planes_are_restored_in_place_from_a_backup() {
         expect_event("ADDED", "later");
         let restore = |args: &str| {
             let output =
-                machine.knarr(&format!("restore --in-place {args} --data-dir @s0")).success();
+                machine.knarr(&format!("restore --in-place -y {args} --data-dir @s0")).success();
             assert!(output.starts_with("Rolled back"), "{output}");
             output
         };

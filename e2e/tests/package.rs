@@ -132,6 +132,31 @@ fn tarball_installs_a_working_cluster_on_a_bare_host() {
 }
 
 #[test]
+fn package_backs_up_before_an_upgrade_and_stops_no_backups_to_s3() {
+    alone(|machine| {
+        let root = empty_root(machine);
+        fs::copy(machine.package(".tar.gz"), root.join("tmp/knarr.tar.gz")).unwrap();
+        let preinst = include_str!("../../scripts/packaging/preinst").replace("@FORMAT@", "99");
+        fs::write(root.join("tmp/preinst"), preinst).unwrap();
+        let _server = crate::backups::server(machine, "");
+        let data = root.join("var/lib/knarr");
+        fs::create_dir_all(&data).unwrap();
+        Outcome::of(Command::new("mount").arg("--bind").arg(machine.path("data")).arg(data))
+            .success();
+
+        let script = "
+            cd /tmp; tar xzf knarr.tar.gz
+            mkdir -p /usr/bin /etc/knarr /etc/default; cp knarr-*/knarr /usr/bin
+            echo 'backup-dir: s3://a/b' >/etc/knarr/config.yaml
+            sh /tmp/preinst upgrade 2>&1 | grep 'Choose first'
+            echo KNARR_BACKUP_UNENCRYPTED=true >/etc/default/knarr
+            sh /tmp/preinst upgrade
+            /usr/bin/knarr restore --check /var/lib/knarr/backups/before-upgrade-*.knarr";
+        assert!(inside(&root, script).success().contains("is intact"));
+    });
+}
+
+#[test]
 fn debian_package_installs_and_uninstalls() {
     alone(|machine| {
         let deb = machine.package(".deb");

@@ -184,8 +184,8 @@ fn control_plane_is_restored_from_its_backup() {
                 command.env("AWS_ACCESS_KEY_ID", &keys[0]).env("AWS_SECRET_ACCESS_KEY", &keys[1]),
             )
         };
-        far("backup s3://backups/a/all.knarr @data").success();
-        let again = far("backup s3://backups/a/all.knarr @data").failure();
+        far("backup --unencrypted s3://backups/a/all.knarr @data").success();
+        let again = far("backup --unencrypted s3://backups/a/all.knarr @data").failure();
         assert!(again.contains("already exists"), "{again}");
         machine.kubectl("create configmap later");
         let again = machine.knarr("backup @all.knarr @data").failure();
@@ -243,7 +243,7 @@ fn upload_is_aborted_on_sigterm() {
         let storage =
             Running::start("storage", Command::new("python3").args(["-c", STALLING_STORAGE]));
         storage.until_output("serving", 1);
-        let mut backup = machine.command("backup s3://a/b --volumes-only @root");
+        let mut backup = machine.command("backup s3://a/b --unencrypted --volumes-only @root");
         backup.env("AWS_ACCESS_KEY_ID", "a").env("AWS_SECRET_ACCESS_KEY", "b");
         let mut backup =
             Running::start("backup", backup.env("AWS_ENDPOINT_URL", "http://127.0.0.1:5000"));
@@ -355,7 +355,8 @@ mod long {
                 command
             };
 
-            let flags = "--bind-address 127.0.0.1 --backup-dir s3://backups/a --backup-retention 1";
+            let flags = "--bind-address 127.0.0.1 --backup-dir s3://backups/a --backup-retention 1 \
+                         --backup-unencrypted";
             let mut command = with_keys(&format!("server @data @kubeconfig {flags}"));
             let mut server = Running::start("server", command.arg("--backup-schedule=@every 1s"));
             three_scheduled(machine, &server);

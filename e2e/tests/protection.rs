@@ -191,7 +191,7 @@ fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
 
         // An in-place restore encrypts objects that are plaintext in the backup.
         machine.kubectl("delete secret old");
-        machine.knarr("restore --in-place @clear.knarr @data").success();
+        machine.knarr("restore --in-place --yes @clear.knarr @data").success();
         assert_prefix("old", "k8s:enc:secretbox:v1:a:");
         machine.kubectl("create secret generic new --from-literal=a=other-text");
         let value_of = |name: &str| machine.value(&format!("secret/{name}"), ".data.a");
@@ -227,7 +227,7 @@ fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
             assert!(refused.contains("unable to transform key"), "{refused}");
         }
 
-        let refused = machine.knarr("restore --in-place @secretbox.knarr @data").failure();
+        let refused = machine.knarr("restore --in-place --yes @secretbox.knarr @data").failure();
         assert!(refused.contains("cannot be decrypted"), "{refused}");
 
         // A backup has the keys.

@@ -54,7 +54,7 @@ fn volume_is_restored_from_s3_despite_a_lost_completion_and_a_broken_download() 
         let rows = noise(100_000);
         fs::write(directory.join("rows"), &rows).unwrap();
 
-        storage.knarr("backup --volumes-only s3://bucket/a @root").success();
+        storage.knarr("backup --volumes-only --unencrypted s3://bucket/a @root").success();
         fs::remove_dir_all(&directory).unwrap();
         storage.knarr("restore s3://bucket/a @root").success();
         assert!(fs::read(directory.join("rows")).unwrap() == rows);
@@ -62,10 +62,32 @@ fn volume_is_restored_from_s3_despite_a_lost_completion_and_a_broken_download() 
 }
 
 #[test]
+fn nothing_is_uploaded_unencrypted_without_that_choice_and_an_upgrade_asks_for_it() {
+    alone(|machine| {
+        let storage = Storage::start(machine, &[]);
+        let start = "server @data @kubeconfig --bind-address 127.0.0.1 --backup-dir s3://bucket/a";
+        let server =
+            Running::start("server", storage.command(start).arg("--backup-schedule=@daily"));
+        server.line("Ready", |line| line.starts_with("Ready"));
+
+        assert!(storage.knarr("backup s3://bucket/b @data").failure().contains("--unencrypted"));
+        eventually(PATIENCE, "`why` names the settings", || {
+            machine.knarr("why -A @kubeconfig").out.contains("set backup-unencrypted")
+        });
+        assert!(storage.requests("part").is_empty());
+
+        let mut check = machine.command("check upgrade @data @root");
+        assert!(Outcome::of(&mut check).failure().contains("Choose first"));
+        Outcome::of(check.env("KNARR_BACKUP_UNENCRYPTED", "true")).success();
+    });
+}
+
+#[test]
 fn wrong_secret_key_is_named() {
     alone(|machine| {
         let storage = Storage::start(machine, &["other-secret"]);
-        let error = storage.knarr("backup --volumes-only s3://bucket/a @root").failure();
+        let error =
+            storage.knarr("backup --volumes-only --unencrypted s3://bucket/a @root").failure();
         assert!(error.contains("SignatureDoesNotMatch"), "{error}");
     });
 }
@@ -84,7 +106,8 @@ fn part_size_fits_large_volumes() {
         let paths = [machine.path("xfs"), volume(machine, "pvc-b")];
         Outcome::of(Command::new("sh").args(["-ec", &script]).args(paths)).success();
 
-        let mut command = storage.command("backup --volumes-only s3://bucket/a @root");
+        let mut command =
+            storage.command("backup --volumes-only --unencrypted s3://bucket/a @root");
         let _backup = Running::start("backup", &mut command);
         eventually(PATIENCE, "a part is sent", || !storage.requests("part").is_empty());
         assert!(storage.requests("part")[0]["size"].as_u64().unwrap() * 10_000 > SIZE);
@@ -95,7 +118,8 @@ fn part_size_fits_large_volumes() {
 fn retention_holds_if_a_listing_ends_with_an_empty_token() {
     alone(|machine| {
         let storage = Storage::start(machine, &["empty-token"]);
-        let flags = "--bind-address 127.0.0.1 --backup-dir s3://bucket/a --backup-retention 3";
+        let flags = "--bind-address 127.0.0.1 --backup-dir s3://bucket/a --backup-retention 3 \
+                     --backup-unencrypted";
         let mut command = storage.command(&format!("server @data @kubeconfig {flags}"));
         let _server = Running::start("server", command.arg("--backup-schedule=@every 1s"));
         eventually(PATIENCE, "a backup is deleted", || !storage.requests("delete").is_empty());

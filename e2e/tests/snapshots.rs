@@ -292,7 +292,7 @@ fn full_disk_refuses_a_snapshot_and_keeps_the_older_one() {
             backup.err.contains("may be torn") && backup.err.contains("short of space"),
             "{backup}"
         );
-        assert!(backup.success().contains("local volumes: 1"));
+        assert!(!backup.status.success() && backup.out.contains("local volumes: 1"), "{backup}");
     });
 }
 
@@ -312,16 +312,28 @@ fn clone_of_one_of_a_pods_volumes_gets_a_warning() {
 }
 
 #[test]
-fn clone_is_still_copied_with_a_warning_if_its_snapshot_fails() {
+fn clone_stays_pending_until_its_source_can_be_paused_and_backups_follow_max_pause() {
     alone(|machine| {
         let _up = start(machine, "");
-        let _pod = StuckPod::start(machine);
+        let stuck = StuckPod::start(machine);
+
+        machine.apply(
+            "{apiVersion: snapshot.storage.k8s.io/v1, kind: VolumeSnapshotClass,
+              metadata: {name: local-path}, driver: knarr.io/local-path,
+              deletionPolicy: Delete, parameters: {maxPause: 2s}}",
+        );
+        let error = machine.knarr("backup @torn.knarr @data @root").failure();
+        assert!(error.contains("still in a system call after 2s"), "{error}");
 
         let events = machine.follow("events --watch");
         let source = r#"{"kind": "PersistentVolumeClaim", "name": "data"}"#;
         machine.apply(&claim("copy", None).replace("null", source));
-        run(machine, &pod("reader", &["copy"]));
-        events.line("the warning", |line| line.contains("copied file by file"));
+        machine.apply(&pod("reader", &["copy"]).to_string());
+        events.line("the failure", |line| line.contains("still in a system call"));
+        assert_eq!(machine.value("pvc/copy", ".status.phase"), "Pending");
+
+        drop(stuck);
+        machine.wait("pod/reader", "condition=Ready");
         assert_eq!(machine.kubectl("exec reader -- ls /copy").trim(), "index.html");
     });
 }

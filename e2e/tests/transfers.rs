@@ -12,6 +12,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use self::cluster::{Cluster, Party};
+use crate::backups::{noise, slow_backup, volume};
 use crate::snapshots::databases::Load;
 
 const STANDBY: &str = "standbyInterval: 1s, standbySite: 'near,far'";
@@ -159,6 +160,27 @@ fn returning_owner_stops_and_keeps_its_diverged_data() {
         // The copy now goes the other way.
         cluster.wait_for_new_copy();
         assert_eq!(cluster.state("data-log-0")["standby"]["node"], "a");
+    });
+}
+
+#[test]
+fn backup_follows_volumes_that_move_meanwhile() {
+    alone(|machine| {
+        let cluster = Cluster::start(machine, "");
+        cluster.start_writer();
+        eventually(PATIENCE, "the volumes count as used", || {
+            !machine.kubectl("get pv -o yaml").contains("/unused:")
+        });
+
+        // The server's own volume comes first, and holds the backup up.
+        fs::write(volume(machine, "pvc-first").join("rows"), noise(3 << 20)).unwrap();
+        let (is_complete, errors) = slow_backup(machine, "@data @root", || {
+            cluster.volumes("move data-log-0 --to b").success();
+        });
+
+        assert!(is_complete, "{errors}");
+        let check = machine.knarr("restore --check @slow.knarr").success();
+        assert!(check.contains("local volumes: 3"), "{check}");
     });
 }
 

@@ -2,7 +2,7 @@
 # Installs knarr from the folder that this script is in: binary, systemd units, completions, manual
 # pages, licences, examples, and a link named kubectl if there is none. Needs root, and only a shell.
 #
-#   ./install.sh              install, or upgrade what is installed; a running service is restarted
+#   ./install.sh              install, or back up and upgrade; a running service is restarted
 #   ./install.sh --start      the same, and start the service now and at each boot
 #   ./install.sh --no-hints   install or upgrade, and leave the next steps to the caller
 #   knarr-uninstall           remove the program; containers are stopped, the cluster's state stays
@@ -52,11 +52,33 @@ has_kubectl() {
         (PATH=$PATH:/usr/local/bin:/usr/bin:/snap/bin && command -v kubectl >/dev/null)
 }
 
+# Backs up each control plane with the installed binary, which can restore it after a failed upgrade.
+back_up() { # BINARY
+    [ -x "$1" ] && [ -z "${INSTALL_KNARR_NO_BACKUP:-}" ] || return 0
+    for data in /var/lib/knarr /var/lib/knarr-*; do
+        # A witness has no state of its own, and a disposable cluster needs no backup.
+        [ -d "$data/store" ] && [ -e "$data/last-start.json" ] || continue
+        if grep -qs '"isDisposable": true' "$data/flags.json"; then continue; fi
+
+        partial=$data/backups/before-upgrade.partial
+        file=$data/backups/before-upgrade-$(date -u +%Y%m%dT%H%M%SZ).knarr
+        (umask 077 && mkdir -p "$data/backups")
+        rm -f "$partial"
+        if ! KNARR_VOLUMES_ONLY=false KNARR_NO_VOLUMES=true "$1" backup --data-dir "$data" "$partial" >/dev/null; then
+            echo "knarr: failed to back up $data; INSTALL_KNARR_NO_BACKUP=1 upgrades without a backup" >&2
+            exit 1
+        fi
+        mv "$partial" "$file"
+        echo "knarr: backed up the control plane to $file"
+    done
+}
+
 install() {
     if [ -z "${DESTDIR:-}" ]; then
         "$here/knarr" version >/dev/null || fail "$here/knarr does not run on this machine"
         # Before anything is touched: no downgrade, and no minor version left out.
         each_cluster "$here/knarr" check upgrade
+        back_up "$to/bin/knarr"
         # A rollback of an earlier `knarr upgrade` would undo this installation too.
         rm -rf "$to/libexec/knarr/previous"
     fi

@@ -1,42 +1,31 @@
-//! `knarr backup`: saves a control plane's state, keys, tokens and configuration, and optionally
-//! local volumes, in one file. It reads only durable state, so the server may be running.
+//! `knarr backup`: saves a control plane's state, keys, tokens and configuration, and the local
+//! volumes of its nodes, in one file. It reads only durable state, so the server may be running.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, OpenOptions};
+mod destination;
+mod sources;
+
+use std::collections::BTreeMap;
+use std::fs;
 use std::io::{self, BufWriter, Read, Write};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
 use knarr_backup::encryption::encrypted;
-use knarr_backup::format::{CONFIGURATION, FILES, HISTORY, KEPT, Manifest, STATE, Volume, Writer};
+use knarr_backup::format::{CONFIGURATION, FILES, HISTORY, KEPT, Manifest, STATE, Writer};
 use knarr_backup::history;
-use knarr_backup::in_place::effect;
-use knarr_backup::nodes::Nodes;
 use knarr_backup::retention::Copy;
-use knarr_backup::s3::Object;
-use knarr_backup::volumes::{self, Saved, Saver};
+use knarr_backup::volumes::{Saved, Saver};
 use knarr_backup::warnings::{Reason, Warnings};
 use knarr_config::backup::{EncryptFlags, S3Flags};
-use knarr_json_core::Value;
-use knarr_kubeconfig::Kubeconfig;
-use knarr_os::clock::now;
 use knarr_os::paths::NodePaths;
-use knarr_pod_api_core::local_volumes::is_local_path;
-use knarr_pod_api_core::storage::LOCAL_VOLUME_UNUSED;
 use knarr_process::fatal::Fatal;
-use knarr_process::{process, version_skew};
-use knarr_store::mvcc::KeyRange;
+use knarr_process::version_skew;
 use knarr_store::{EtcdSnapshot, Past};
-use knarr_views_core::{PersistentVolume, PersistentVolumePhase};
 
+use self::sources::{Scope, Sources, stored_volumes};
+pub(super) use self::sources::{connect, list_unsaved_volumes};
 use crate::commands::images::progress::Bar;
-
-const KEPT_VOLUMES: &str = "/registry/storage.knarr.io/keptvolumes/";
-const PERSISTENT_VOLUMES: &str = "/registry/persistentvolumes/";
-/// How many PersistentVolumes are named in a warning.
-const MAX_NAMED: usize = 10;
 
 /// Flags of `knarr backup`.
 #[derive(Clone, Debug, Args)]
@@ -51,19 +40,33 @@ pub(crate) struct BackupFlags {
     #[arg(long, default_value = "/", value_name = "DIR")]
     pub(crate) root_dir: PathBuf,
     /// Include history, for point-in-time recovery with `knarr restore --at`.
+    ///
+    /// It holds the past values of Secrets, also of deleted ones.
     #[arg(long)]
     history: bool,
-    /// Include this machine's local volumes.
+    /// Leave out the local volumes.
     ///
-    /// They are read from snapshots, which pause their Pods briefly.
+    /// By default, those of all nodes are read from snapshots, which pause their Pods briefly.
+    #[arg(long, conflicts_with = "volumes_only")]
+    no_volumes: bool,
+    /// Include the local volumes of this machine, but not those of others.
     #[arg(long)]
     volumes: bool,
-    /// Include the local volumes of all nodes. The control plane must be running.
-    #[arg(long)]
+    /// Include the local volumes of all nodes, even with --volumes or --volumes-only.
+    #[arg(long, hide = true)]
     all_volumes: bool,
-    /// Back up only the local volumes, as on a node without a control plane.
+    /// Back up only this machine's local volumes, as on a node without a control plane.
     #[arg(long, conflicts_with = "history")]
     volumes_only: bool,
+    /// Exit with 0 even if volumes are missing or may be torn.
+    #[arg(long)]
+    allow_incomplete: bool,
+    /// Begin even if the backup would not fit its disk without compression.
+    #[arg(long)]
+    skip_space_check: bool,
+    /// Upload to S3 without encryption. Whoever can read the bucket then controls the cluster.
+    #[arg(long)]
+    unencrypted: bool,
     /// Print the manifest's warnings as JSON instead of a summary, for the server's schedule.
     #[arg(long, hide = true)]
     print_warnings: bool,
@@ -79,6 +82,14 @@ pub(crate) struct BackupFlags {
     /// It must not exist yet. An unencrypted backup gives full access to the cluster.
     #[arg(value_name = "FILE")]
     file: PathBuf,
+}
+
+impl BackupFlags {
+    /// `None` without volumes.
+    fn scope(&self) -> Option<Scope> {
+        let is_machine = (self.volumes || self.volumes_only) && !self.all_volumes;
+        (!self.no_volumes).then_some(if is_machine { Scope::Machine } else { Scope::Cluster })
+    }
 }
 
 /// Adapts a snapshot's chunks to [`Read`].
@@ -99,53 +110,72 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
     let name = flags.file.display();
     let encryptor = flags.encryption.encryptor()?;
     let is_encrypted = encryptor.is_some();
-    let past = if flags.volumes_only { None } else { Some(open_store(&flags.data_dir)?) };
-    let volumes = Sources::find(flags)?;
+    if flags.file.starts_with("s3://") && !is_encrypted && !flags.unencrypted {
+        return Err(Fatal(format!(
+            "whoever can read {name} would have the cluster's keys and data: encrypt it with \
+             --recipient or --passphrase-file, or add --unencrypted"
+        )));
+    }
 
+    let past = if flags.volumes_only { None } else { Some(open_store(&flags.data_dir)?) };
+    let past = past.as_ref();
+    let sources = flags.scope().map(|scope| Sources::find(flags, scope, past)).transpose()?;
+    let state = past.map(|past| snapshot(past, flags).map(|it| (past, it))).transpose()?;
+
+    let state_size = state.as_ref().map_or(0, |(_, snapshot)| snapshot.size());
+    let volumes_size = || sources.as_ref().map_or(0, Sources::expected_size);
     let write_archive = |out: &mut dyn Write| {
         let mut out = Bar::new("Writing", None).meter(out);
-        encrypted(encryptor, &mut out, |out| write(flags, past.as_ref(), &volumes, out))
+        encrypted(encryptor, &mut out, |out| write(flags, state, sources.as_ref(), out))
     };
     let is_stdout = flags.file == Path::new("-");
     let written = match flags.s3.object(&flags.file)? {
         Some(object) => {
             let spare = flags.s3.object(&flags.file)?;
-            let size = volumes.expected_size(&flags.root_dir);
-            size.and_then(|size| upload(object, spare, size, write_archive))
+            destination::upload(object, spare, volumes_size(), write_archive)
         }
         None if is_stdout => write_archive(&mut BufWriter::new(io::stdout().lock())),
-        None => create(&flags.file, write_archive),
+        None if flags.skip_space_check => destination::create(&flags.file, write_archive),
+        None => destination::check_room(flags, state_size, volumes_size())
+            .and_then(|()| destination::create(&flags.file, write_archive)),
     };
     let saved = written.map_err(|error| Fatal(format!("failed to write {name}: {error}")))?;
 
     saved.warnings.paragraphs().for_each(|paragraph| eprintln!("knarr: {paragraph}"));
-    if let Some(past) = past.as_ref().filter(|_| flags.volumes || flags.all_volumes) {
-        warn_of_missing_volumes(past, &saved.volumes)?;
+    if let Some(past) = past.filter(|_| !flags.no_volumes) {
+        list_unsaved_volumes(past, &saved.volumes, &saved.warnings)?;
     }
 
-    if is_stdout {
-        return Ok(());
-    }
     match flags.print_warnings {
+        _ if is_stdout => {}
         true => println!("{}", serde_json::json!(saved.warnings)),
-        false => println!("{name}: {}", summarize(flags, past.as_ref(), &saved, is_encrypted)),
+        false => println!("{name}: {}", summarize(flags, past, &saved, is_encrypted)),
     }
-    if let Some(past) = past.as_ref().filter(|_| flags.print_copies) {
+    if let Some(past) = past.filter(|_| flags.print_copies && !is_stdout) {
         println!("{}", serde_json::json!(copies(past, &saved)?));
     }
-    Ok(())
+
+    match saved.warnings.incompleteness().filter(|_| !flags.allow_incomplete) {
+        None => Ok(()),
+        Some(lack) => Err(Fatal(format!(
+            "the backup was written, but is incomplete: {lack}. Remove the causes and back up \
+             again, or accept it with --allow-incomplete"
+        ))),
+    }
+}
+
+/// Without `--history`, only the newest revision: earlier ones have the past values of Secrets.
+fn snapshot(past: &Past, flags: &BackupFlags) -> Result<EtcdSnapshot, Fatal> {
+    Ok(match flags.history {
+        true => past.etcd_snapshot_with_history(),
+        false => EtcdSnapshot::new(past.items(past.newest())?),
+    })
 }
 
 /// What a backup has of each volume that exists.
 fn copies(past: &Past, saved: &Saved) -> Result<BTreeMap<String, Copy>, Fatal> {
-    // Only the keys can be read if the objects are encrypted.
-    let mut copies = BTreeMap::new();
-    for prefix in [PERSISTENT_VOLUMES, KEPT_VOLUMES] {
-        for kv in past.state(&KeyRange::prefix(prefix), past.newest())?.kvs {
-            let name = String::from_utf8_lossy(&kv.key[prefix.len()..]);
-            copies.insert(name.into_owned(), Copy::Unrequested);
-        }
-    }
+    let names = stored_volumes(past)?.into_keys();
+    let mut copies = BTreeMap::from_iter(names.map(|name| (name, Copy::Unrequested)));
 
     let missing = saved.warnings.missing_volumes().map(|name| (name, Copy::Missing));
     let held = saved.volumes.iter().map(|volume| {
@@ -154,64 +184,6 @@ fn copies(past: &Past, saved: &Saved) -> Result<BTreeMap<String, Copy>, Fatal> {
     });
     copies.extend(missing.chain(held).map(|(name, copy)| (name.to_owned(), copy)));
     Ok(copies)
-}
-
-/// The volumes to back up.
-struct Sources {
-    local: Vec<Volume>,
-    /// The cluster, and the volumes of its other machines by node.
-    remote: Option<(Nodes, BTreeMap<String, Vec<Volume>>)>,
-}
-
-impl Sources {
-    fn find(flags: &BackupFlags) -> Result<Self, Fatal> {
-        let local = find_volumes(flags)?;
-        if !flags.all_volumes {
-            return Ok(Self { local, remote: None });
-        }
-
-        let nodes = connect(&flags.data_dir)?;
-        let mut by_node = nodes.volumes()?;
-        let own = own_nodes(&flags.root_dir);
-        by_node.retain(|node, _| !own.contains(node));
-        // A directory here may be a stale copy of a volume that another node has.
-        let is_remote = |it: &Volume| by_node.values().flatten().any(|other| other.name == it.name);
-        let local = local.into_iter().filter(|volume| !is_remote(volume)).collect();
-        Ok(Self { local, remote: Some((nodes, by_node)) })
-    }
-
-    fn of_other_nodes(&self) -> impl Iterator<Item = (&Nodes, &str, &[Volume])> {
-        let remote = self.remote.iter();
-        remote.flat_map(|(nodes, by_node)| {
-            by_node.iter().map(move |(name, it)| (nodes, &**name, &**it))
-        })
-    }
-
-    /// The control plane fits into the margin of the smallest part size.
-    fn expected_size(&self, root: &Path) -> io::Result<u64> {
-        let local = self.local.iter().map(|volume| volumes::size(volume, root));
-        // A node that does not answer gets its warning later.
-        let remote = self.of_other_nodes().map(|(nodes, name, it)| nodes.size(name, it).or(Ok(0)));
-        local.chain(remote).try_fold(0_u64, |sum, size| Ok(sum.saturating_add(size?)))
-    }
-}
-
-/// Connects to the control plane that runs on a data directory.
-pub(super) fn connect(data: &Path) -> Result<Nodes, Fatal> {
-    let config = Kubeconfig::read(&knarr_os::paths::kubeconfig(data)).map_err(|error| {
-        Fatal(format!("{error}; run this as root on a server, or set --data-dir"))
-    })?;
-    Nodes::connect(&config).map_err(|error| {
-        Fatal(format!(
-            "failed to list the nodes: {error}; start the control plane, or check --data-dir"
-        ))
-    })
-}
-
-/// The names of this machine's nodes.
-fn own_nodes(root: &Path) -> BTreeSet<String> {
-    let own = NodePaths::new(root);
-    own.child_nodes().into_keys().chain(knarr_node_identity::stored_name(&own.state)).collect()
 }
 
 /// Opens the store to back up. A backup of an empty one would displace good backups.
@@ -250,123 +222,18 @@ fn summarize(
     summary.join("; ")
 }
 
-fn find_volumes(flags: &BackupFlags) -> Result<Vec<Volume>, Fatal> {
-    if !flags.volumes && !flags.volumes_only && !flags.all_volumes {
-        return Ok(Vec::new());
-    }
-
-    let root = flags.root_dir.display();
-    let volumes = volumes::find(&flags.root_dir)
-        .map_err(|error| Fatal(format!("failed to list the volumes below {root}: {error}")))?;
-
-    let mut names = BTreeSet::new();
-    match volumes.iter().find(|volume| !names.insert(&volume.name)) {
-        Some(duplicate) => Err(Fatal(format!(
-            "two nodes have a volume named {}; move one of them",
-            duplicate.name
-        ))),
-        None => Ok(volumes),
-    }
-}
-
-/// Records the volumes that Pods have used on this machine's nodes, and that were not `found`. An
-/// unmounted disk looks like a node without volumes.
-fn add_absent_volumes(
-    past: &Past,
-    root: &Path,
-    found: &[Volume],
-    warnings: &mut Warnings,
-) -> io::Result<()> {
-    let nodes = own_nodes(root);
-    let objects = past.state(&KeyRange::prefix(PERSISTENT_VOLUMES), past.newest());
-    for kv in objects.map_err(io::Error::other)?.kvs {
-        // An encrypted one is still named on standard error.
-        let Ok(volume) = serde_json::from_slice::<Value>(&kv.value) else { continue };
-        let volume = PersistentVolume(&volume);
-        let name = volume.metadata().name();
-
-        let has_data_here = is_local_path(volume)
-            && volume.status().phase() == PersistentVolumePhase::Bound
-            && volume.metadata().annotation(LOCAL_VOLUME_UNUSED) != Some("true")
-            && effect::node_of(volume.json()).is_some_and(|node| nodes.contains(node));
-        if has_data_here && !found.iter().any(|it| it.name == name) {
-            warnings.add(Some(name), Reason::Absent, volume.spec().local().path());
-        }
-    }
-    Ok(())
-}
-
-/// Lists the PersistentVolumes whose data is not in the backup.
-fn warn_of_missing_volumes(past: &Past, saved: &[Volume]) -> Result<(), Fatal> {
-    let objects = past.state(&KeyRange::prefix(PERSISTENT_VOLUMES), past.newest())?;
-    let mut missing = Vec::new();
-    for kv in &objects.kvs {
-        let last_segment = kv.key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-        let name = String::from_utf8_lossy(last_segment);
-        if saved.iter().any(|volume| volume.name == name) {
-            continue;
-        }
-        missing.push(match effect::directory(&kv.value) {
-            Some(directory) => format!("{name} at {directory}"),
-            None => name.into_owned(),
-        });
-    }
-
-    if !missing.is_empty() {
-        eprintln!(
-            "knarr: the data of PersistentVolumes is missing from the backup ({}):\n  {}",
-            missing.len(),
-            missing[..missing.len().min(MAX_NAMED)].join("\n  ")
-        );
-    }
-    Ok(())
-}
-
-/// Creates a new file, and removes it after an error.
-fn create<T>(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> io::Result<T> {
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    let written = write(&mut BufWriter::new(&file)).and_then(|it| file.sync_all().map(|()| it));
-    if written.is_err() {
-        fs::remove_file(path)?;
-    }
-    written
-}
-
-/// Creates a new S3 object, which appears only when complete. `spare` is a second client of it,
-/// which aborts the upload after a signal.
-fn upload<T>(
-    object: Object,
-    spare: Option<Object>,
-    expected_size: u64,
-    write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
-) -> io::Result<T> {
-    if object.exists()? {
-        return Err(io::ErrorKind::AlreadyExists.into());
-    }
-
-    let mut upload = object.write(expected_size)?;
-    let id = upload.id().to_owned();
-    let written = process::clean_up_on_signal(move || spare.iter().for_each(|it| it.abort(&id)))
-        .and_then(|()| write(&mut upload))
-        .and_then(|it| upload.finish().map(|()| it));
-
-    if written.is_err() {
-        upload.abort();
-    }
-    written
-}
-
 fn write(
     flags: &BackupFlags,
-    past: Option<&Past>,
-    volumes: &Sources,
+    state: Option<(&Past, EtcdSnapshot)>,
+    sources: Option<&Sources>,
     out: &mut dyn Write,
 ) -> io::Result<Saved> {
-    let mut writer = Writer::new(out, now().as_second().unsigned_abs());
+    let mut writer = Writer::new(out, knarr_os::clock::now().as_second().unsigned_abs());
     let mut manifest = Manifest::default();
-    let mut warnings = Warnings::default();
+    let mut warnings = sources.map(|sources| sources.unfound.clone()).unwrap_or_default();
 
-    if let Some(past) = past {
+    if let Some((past, snapshot)) = state {
+        writer.add(STATE, snapshot.size(), SnapshotReader(snapshot, Bytes::new()))?;
         add_control_plane(&mut writer, flags, past, &mut warnings)?;
         manifest.revision = past.newest().0;
         manifest.marks = past.marks().iter().map(|it| (it.revision.0, it.wall_ms)).collect();
@@ -377,13 +244,9 @@ fn write(
         }
     }
 
-    if let Some(past) = past.filter(|_| flags.volumes || flags.all_volumes) {
-        add_absent_volumes(past, &flags.root_dir, &volumes.local, &mut warnings)?;
-    }
     let mut saver = Saver::new(&mut writer, warnings);
-    saver.add_local(&volumes.local, &flags.root_dir)?;
-    for (nodes, name, volumes) in volumes.of_other_nodes() {
-        saver.add_remote(volumes, nodes.export(name, volumes))?;
+    if let Some(sources) = sources {
+        sources.save(&mut saver)?;
     }
 
     let saved = saver.finish();
@@ -401,6 +264,7 @@ fn write(
     Ok(saved)
 }
 
+/// Adds what a control plane has beside its state.
 fn add_control_plane(
     writer: &mut Writer<'_>,
     flags: &BackupFlags,
@@ -408,12 +272,6 @@ fn add_control_plane(
     warnings: &mut Warnings,
 ) -> io::Result<()> {
     let data = &flags.data_dir;
-    let snapshot = match flags.history {
-        true => past.etcd_snapshot_with_history(),
-        false => past.etcd_snapshot(),
-    };
-    writer.add(STATE, snapshot.size(), SnapshotReader(snapshot, Bytes::new()))?;
-
     let kept = KEPT.map(|name| (data.join(name), name));
     let configuration = CONFIGURATION.map(|path| (path.into(), path.trim_start_matches('/')));
     for (path, name) in kept.into_iter().chain(configuration) {

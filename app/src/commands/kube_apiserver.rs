@@ -39,6 +39,8 @@ pub(crate) async fn run(flags: ApiServerFlags, shutdown: ShutdownSignal) -> Resu
     if flags.existing.is_set() && !flags.server.add_ons.names_manifests() {
         tasks.manifests = None;
     }
+    // Like upstream's, it backs up nothing unless it is asked to.
+    tasks.backups.take_if(|backups| backups.is_default);
 
     let config = flags.server.control_plane_with(flags.existing)?;
     let plane = ControlPlane::start(&config, &LocalNodes::default(), shutdown.clone()).await?;

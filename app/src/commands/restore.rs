@@ -16,7 +16,7 @@ use knarr_backup::history::Selection;
 use knarr_backup::in_place::effect::Effect;
 use knarr_backup::in_place::{self, PREVIEW};
 use knarr_backup::warnings::Warnings;
-use knarr_backup::{history, volumes};
+use knarr_backup::{history, original, volumes};
 use knarr_components::recovery;
 use knarr_config::backup::{DecryptFlags, S3Flags};
 use knarr_import::new_store::{self, NewStoreFlags};
@@ -28,6 +28,7 @@ use knarr_process::fatal::Fatal;
 use knarr_store::mvcc::{AuthorRun, Item, KeyRange, Mark, Revision};
 use knarr_store::{HashCheck, Past, read_etcd_snapshot};
 
+use crate::commands::backup::list_unsaved_volumes;
 use crate::commands::images::progress::Bar;
 
 /// The command name recorded in the marker of an incomplete data directory.
@@ -43,7 +44,7 @@ pub(crate) struct RestoreFlags {
     name: Option<String>,
     /// Data directory of the control plane.
     ///
-    /// It must not hold a cluster yet, unless --in-place is given.
+    /// It must not hold a cluster yet, unless its store is damaged or --in-place is given.
     #[arg(long, default_value = "/var/lib/knarr", value_name = "DIR")]
     data_dir: PathBuf,
     /// Root directory of the node, for a backup with volumes.
@@ -52,6 +53,9 @@ pub(crate) struct RestoreFlags {
     /// Only verify the backup and print the revisions that it covers.
     #[arg(long, conflicts_with = "in_place")]
     check: bool,
+    /// With --check, exit with 0 even if volumes are missing or may be torn.
+    #[arg(long, requires = "check")]
+    allow_incomplete: bool,
     /// Roll back the control plane that is running on --data-dir.
     ///
     /// All members of its group are rolled back. Keys and configuration are unchanged.
@@ -82,8 +86,6 @@ pub(crate) struct RestoreFlags {
     #[arg(long, requires = "namespace")]
     overwrite: bool,
     /// Node of the backup whose volumes this machine gets [default: this machine's node].
-    ///
-    /// For a backup with --all-volumes.
     #[arg(long, value_name = "NAME", conflicts_with = "namespace")]
     from_node: Option<String>,
     /// Point in time to restore [default: the time of the backup].
@@ -145,17 +147,19 @@ pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
     }
 
     if flags.check {
-        println!(
-            "{} is intact: {} files, state at revision {}, history from revision {}; local \
-             volumes: {}{}",
-            file.display(),
+        let manifest = &backup.content.manifest;
+        list_unsaved_volumes(
+            &past,
+            &manifest.volumes,
+            &manifest.warnings.clone().unwrap_or_default(),
+        )?;
+        return backup.report_check(&format!(
+            "{} files, state at revision {}, history from revision {}; local volumes: {}",
             backup.content.entries.len() + 1,
             past.newest().0,
             past.oldest().0,
-            backup.content.manifest.volumes.len(),
-            backup.warning_summary("; ")
-        );
-        return Ok(());
+            manifest.volumes.len(),
+        ));
     }
 
     let selection = match &flags.at {
@@ -250,7 +254,19 @@ impl<'a> Backup<'a> {
         }
     }
 
-    /// The number of those files after a separator, or nothing.
+    /// Ends `--check`, which fails for an incomplete backup.
+    fn report_check(&self, contents: &str) -> Result<(), Fatal> {
+        let lack = self.content.manifest.warnings.as_ref().and_then(Warnings::incompleteness);
+        let verdict = if lack.is_some() { "incomplete" } else { "intact" };
+        println!("{} is {verdict}: {contents}{}", self.file.display(), self.warning_summary("; "));
+
+        match lack.filter(|_| !self.flags.allow_incomplete) {
+            Some(lack) => Err(failed(self.file, format!("{lack}. The rest of it can be restored"))),
+            None => Ok(()),
+        }
+    }
+
+    /// The number of the files with warnings after a separator, or nothing.
     fn warning_summary(&self, separator: &str) -> String {
         let summary = self.content.manifest.warnings.as_ref().and_then(Warnings::summary);
         summary.map(|summary| format!("{separator}{summary}")).unwrap_or_default()
@@ -304,9 +320,7 @@ impl<'a> Backup<'a> {
         let flags = self.flags;
         let name = self.file.display();
         if flags.volumes_only && self.content.manifest.volumes.is_empty() {
-            return Err(Fatal(format!(
-                "{name} holds no volumes: only a backup with --volumes or --volumes-only has them"
-            )));
+            return Err(Fatal(format!("{name} holds no volumes: use another backup")));
         }
 
         let scope = match flags.volumes_only {
@@ -315,11 +329,8 @@ impl<'a> Backup<'a> {
         };
         let effect = scope + &self.volumes_effect() + &self.node_name_warning(&[]);
         if flags.check {
-            println!(
-                "{name} is intact: only local volumes: {}{}",
-                self.content.manifest.volumes.len(),
-                self.warning_summary("; ")
-            );
+            let count = self.content.manifest.volumes.len();
+            self.report_check(&format!("only local volumes: {count}"))?;
         } else if flags.at.is_some() || flags.in_place {
             return Err(Fatal(format!("{name} holds only volumes: leave out --at and --in-place")));
         } else if flags.confirm.confirm(&effect, Unattended::Proceed)? && !self.missing.is_empty() {
@@ -401,16 +412,32 @@ impl<'a> Backup<'a> {
     fn create_data_dir(&self, selection: Selection) -> Result<(), Fatal> {
         let data = &self.flags.data_dir;
         let Selection { mut items, description } = selection;
-        let existing = leftovers_of_interrupted_restore(data)?;
+        let is_repair = self.repairs_damaged_store()?;
+        let existing = if is_repair { Vec::new() } else { leftovers_of_interrupted_restore(data)? };
 
-        let nodes = node_names(&items).map_err(|error| failed(self.file, error))?;
+        let past =
+            Past::restored(items.iter().cloned(), []).map_err(|error| failed(self.file, error))?;
+        let (nodes, original) = (node_names(&past)?, original::of(&past)?);
+        drop(past);
         new_store::advance(&mut items);
+        original::mark(&mut items, original);
+
         let mut files = self.new_files(&existing);
         let names: Vec<_> = files.iter().map(|path| path.display().to_string()).collect();
-        let store = new_store::effect(&items, data)?;
+        let creates = if names.is_empty() {
+            String::new()
+        } else {
+            format!("\nCreates {}.", names.join(", "))
+        };
+        let aside = data.join(format!("store.damaged-{}", knarr_os::clock::now().as_second()));
+        let store = match is_repair {
+            true => {
+                format!("Moves the damaged store to {}, and creates a new one.", aside.display())
+            }
+            false => new_store::effect(&items, data)?,
+        };
         let effect = format!(
-            "{description}{store}\nCreates {}.{}{}",
-            names.join(", "),
+            "{description}{store}{creates}{}{}",
             self.volumes_effect(),
             self.node_name_warning(&nodes)
         );
@@ -418,7 +445,10 @@ impl<'a> Backup<'a> {
             return Ok(());
         }
 
-        new_store::begin(data, COMMAND)?;
+        match is_repair {
+            true => new_store::begin_repair(data, COMMAND, &aside)?,
+            false => new_store::begin(data, COMMAND)?,
+        }
         // The interrupted restore may have been of another backup.
         for path in &existing {
             let removed =
@@ -429,14 +459,29 @@ impl<'a> Backup<'a> {
         files.extend(self.restore_volumes()?);
         let target = NewStoreFlags { data_dir: data.to_owned(), skip_hash_check: false };
         new_store::restore_items(items, &target)?;
-        for (entry, text) in &self.content.entries {
+        // The keys of a repaired server are as new as the backup's, or newer.
+        let is_wanted =
+            |entry: &str| !is_repair || !KEPT.iter().any(|name| entry.starts_with(name));
+        for (entry, text) in self.content.entries.iter().filter(|(entry, _)| is_wanted(entry)) {
             write_file(entry, &destination(data, entry), text)?;
         }
         new_store::finish(data)?;
 
-        files.insert(0, knarr_os::paths::store(data));
-        new_store::print_undo(&files);
+        if !is_repair {
+            files.insert(0, knarr_os::paths::store(data));
+            new_store::print_undo(&files);
+        }
         Ok(())
+    }
+
+    /// Whether the data directory is of the backup's cluster, and its store is damaged.
+    fn repairs_damaged_store(&self) -> Result<bool, Fatal> {
+        let data = &self.flags.data_dir;
+        let is_damaged = recovery::interrupted(data)?.is_none() && history::is_damaged(data);
+        if is_damaged {
+            refuse_another(data, &self.content)?;
+        }
+        Ok(is_damaged)
     }
 
     /// The files that a restore creates; `pki` stands for all that is in it.
@@ -451,10 +496,9 @@ impl<'a> Backup<'a> {
 }
 
 /// The names of the Nodes in a state. Only keys are read, since values may be encrypted.
-fn node_names(items: &[Item]) -> Result<Vec<String>, Box<dyn std::error::Error>> {
+fn node_names(past: &Past) -> Result<Vec<String>, Fatal> {
     const PREFIX: &str = "/registry/minions/";
 
-    let past = Past::restored(items.iter().cloned(), [])?;
     let nodes = past.state(&KeyRange::prefix(PREFIX), past.newest())?.kvs;
     Ok(nodes.iter().map(|kv| String::from_utf8_lossy(&kv.key[PREFIX.len()..]).into()).collect())
 }
@@ -528,7 +572,7 @@ fn revert(
     let description = selection.description;
     let dir = data.display();
     let effect = format!("{description}Rolls back the running cluster in {dir}.\n{table}{volumes}");
-    if !flags.confirm.confirm(&effect, Unattended::Proceed)? {
+    if !flags.confirm.confirm(&effect, Unattended::Refuse)? {
         return Ok(());
     }
 

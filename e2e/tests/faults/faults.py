@@ -135,9 +135,11 @@ def churn(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None
 def backup(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
     file = cluster.work / "backup"
     file.unlink(missing_ok=True)
-    machine.run(f"knarr backup {'--volumes' if machine.is_server else '--volumes-only'} {file}")
+    scope = "--volumes" if machine.is_server else "--volumes-only"
+    # Another fault may have stopped the node, so that its volumes have no snapshots.
+    machine.run(f"knarr backup {scope} --allow-incomplete {file}")
     yield
-    machine.run(f"knarr restore --check {file}")
+    machine.run(f"knarr restore --check --allow-incomplete {file}")
 
 
 def rejoin(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:

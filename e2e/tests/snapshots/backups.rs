@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use knarr_e2e::{Machine, PATIENCE, Running, alone, eventually};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -39,13 +39,8 @@ spec:
 ";
 
 /// For the backup, the agent is on another machine, because it has another root directory.
-fn back_up(machine: &Machine, file: &str) -> String {
-    let root = machine.path("server-root");
-    let backup =
-        machine.knarr(&format!("backup --all-volumes @{file} @data --root-dir {}", root.display()));
-    let output = backup.to_string();
-    backup.success();
-    output
+fn back_up(machine: &Machine, file: &str) -> Outcome {
+    machine.knarr(&format!("backup @{file} @data --root-dir @server-root"))
 }
 
 #[test]
@@ -66,7 +61,7 @@ fn deleted_namespace_is_restored_with_the_data_of_another_node() {
 
         machine.kubectl_with("create -n shop -f -", &snapshot("manual", "data-db-0"));
         wait_until_ready(machine, "manual -n shop");
-        assert!(!back_up(machine, "all.knarr").contains("WARNING"));
+        assert!(back_up(machine, "all.knarr").success().contains("local volumes: 1"));
         machine.kubectl("delete volumesnapshot manual -n shop");
         eventually(PATIENCE, "its snapshot is removed", || {
             snapshot_entries(machine.path(VOLUMES)) == 0
@@ -96,7 +91,7 @@ fn deleted_namespace_is_restored_with_the_data_of_another_node() {
 #[test]
 fn node_that_is_off_is_named_and_a_lost_disk_is_restored_on_its_machine() {
     alone(|machine| {
-        let _server = machine.server();
+        let mut server = machine.server();
         let mut agent = start_agent(machine, THRESHOLD);
         machine.import("busybox");
         machine.apply(&claim("data", None));
@@ -114,18 +109,21 @@ fn node_that_is_off_is_named_and_a_lost_disk_is_restored_on_its_machine() {
         let term = &mut lost["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0];
         term["matchExpressions"][0]["values"] = json!(["a"]);
         machine.apply(&format!("---\n{lost}"));
-        let output = back_up(machine, "first.knarr");
-        assert!(
-            output.contains("node a: it does not exist") && output.contains("local volumes: 1"),
-            "{output}"
-        );
+        let first = back_up(machine, "first.knarr");
+        assert!(first.out.contains("local volumes: 1"), "{first}");
+        assert!(first.failure().contains("node a: it does not exist"));
 
         machine.kubectl("delete pod db");
         agent.end(Signal::TERM);
-        let output = back_up(machine, "second.knarr");
-        assert!(output.contains("node node-1: ") && output.contains("no volumes"), "{output}");
+        let output = back_up(machine, "second.knarr --allow-incomplete");
+        assert!(output.err.contains("node node-1: "), "{output}");
+        assert!(output.success().contains("no volumes"));
 
         let dir = directory(machine, "data");
+        server.end(Signal::TERM);
+        let error = back_up(machine, "third.knarr").failure();
+        assert!(error.contains("start the control plane") && error.contains("torn (2)"), "{error}");
+
         fs::remove_dir_all(&dir).unwrap();
         machine.knarr("restore --volumes-only @first.knarr @data @root").success();
         assert!(dir.join("rows").exists());

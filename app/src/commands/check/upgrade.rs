@@ -1,5 +1,6 @@
 //! `knarr check upgrade`: checks that this version can use the state on this machine.
 
+mod backups;
 mod field_managers;
 mod objects;
 
@@ -61,6 +62,7 @@ fn check_server_state(data: &Path) -> Result<(), Fatal> {
 
     if knarr_os::paths::store(data).exists() {
         check_group_version(data)?;
+        backups::check(data)?;
         let unchecked = |error| vec![format!("stored objects were not checked: {error}")];
         for warning in objects::warnings(data).unwrap_or_else(unchecked) {
             println!("warning: {warning}");

@@ -81,8 +81,8 @@ pub(super) fn plan_backups(
     (backups, omitted)
 }
 
-/// Makes a backup with the binary that must be able to restore it. The configuration applies, so
-/// that it is encrypted if other backups are, but cannot omit the state.
+/// Backs up a control plane with the binary that must be able to restore it. The configuration
+/// applies, so that it is encrypted if other backups are, but cannot omit the state.
 pub(super) async fn back_up(binary: &Path, place: &InstanceFlags, to: &Path) -> Result<(), Fatal> {
     let dir = to.parent().unwrap_or(to);
     let partial = to.with_file_name("before-upgrade.partial");
@@ -90,7 +90,9 @@ pub(super) async fn back_up(binary: &Path, place: &InstanceFlags, to: &Path) -> 
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         knarr_pki::remove_file(&partial)?;
         let args = [arguments(&["backup"], place), vec![partial.clone().into()]].concat();
-        program::run_with(binary, &args, &[("KNARR_VOLUMES_ONLY", "false")]).await?;
+        // Variables, because the binary may be of a release without these flags.
+        let scope = [("KNARR_VOLUMES_ONLY", "false"), ("KNARR_NO_VOLUMES", "true")];
+        program::run_with(binary, &args, &scope).await?;
         fs::rename(&partial, to)?;
         Ok(fs::File::open(dir)?.sync_all()?)
     };

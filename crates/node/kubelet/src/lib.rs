@@ -90,7 +90,9 @@ pub use knarr_kubelet_core::swap::SwapBehavior;
 pub use knarr_kubelet_core::sysctls::Allowlist as SysctlAllowlist;
 pub use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
 pub use knarr_node_identity::Certificates;
-pub use local_volumes::{kept_volume_dirs, mounted_volumes, remove_kept_volumes, volume_successor};
+pub use local_volumes::{
+    ExportRequest, kept_volume_dirs, mounted_volumes, remove_kept_volumes, volume_successor,
+};
 pub use log_links::remove_log_links;
 pub use machine::swap_capacity;
 pub use node_status::HEARTBEAT;

@@ -33,6 +33,7 @@ use tracing::warn;
 
 pub use self::copies::mounted_volumes;
 use self::directories::VolumeDirs;
+pub use self::export::ExportRequest;
 pub(crate) use self::jobs::Jobs;
 pub use self::kept::{kept_volume_dirs, remove_kept_volumes};
 pub(crate) use self::requests::{serve, serves};

@@ -1,7 +1,8 @@
 //! The decisions of backups, without IO.
 //!
 //! [`parts`], [`listing`] and [`xml`] serve the S3 client. [`timetable`] times scheduled backups,
-//! and [`warnings`] records the files that a backup lacks or may have torn.
+//! and [`warnings`] records the files that a backup lacks or may have torn. [`room`] decides
+//! whether a backup fits its disk, and [`original`] whether a restored cluster holds back.
 
 #![no_std]
 
@@ -10,8 +11,10 @@ extern crate alloc;
 extern crate std;
 
 pub mod listing;
+pub mod original;
 pub mod parts;
 pub mod retention;
+pub mod room;
 pub mod timetable;
 pub mod warnings;
 pub mod xml;

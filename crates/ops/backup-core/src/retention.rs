@@ -22,6 +22,18 @@ pub enum Copy {
     Unrequested,
 }
 
+/// A server's record of its newest backup, which may be incomplete.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Latest {
+    /// The series that it belongs to.
+    pub series: String,
+    /// Its path or URL.
+    pub location: String,
+    /// The time of the newest complete backup, in seconds since 1970; 0 if there is none.
+    pub last_success: i64,
+}
+
 /// The backups that hold each existing volume. Times are in seconds since 1970.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]

@@ -66,6 +66,12 @@ impl Timetable {
         }
     }
 
+    /// Records an incomplete backup at `now` that is worth repeating. It needs no fallback.
+    pub fn repeat_soon(&mut self, now: Timestamp, next: Option<Timestamp>) {
+        self.fallback_due = None;
+        self.due = next.map(|next| next.min(now + RETRY));
+    }
+
     /// Records a backup that has failed at `now`. `next` is the schedule's next time.
     pub fn handle_failure(&mut self, scope: Scope, now: Timestamp, next: Option<Timestamp>) {
         if scope != self.configured {
@@ -120,6 +126,14 @@ mod tests {
         let [with_volumes, alone] = attempts(WithVolumes, 360, 1441, |it, _| it == ControlPlane);
         assert_eq!(with_volumes, [0, 10, 30, 70, 150, 310, 360, 720, 1080, 1440]);
         assert_eq!(alone, with_volumes);
+    }
+
+    #[test]
+    fn incomplete_backup_is_repeated_without_a_fallback() {
+        let mut timetable = Timetable::new(WithVolumes, Some(at(0)));
+        timetable.repeat_soon(at(0), Some(at(360)));
+        assert_eq!(timetable.poll(at(9), Some(at(360))), None);
+        assert_eq!(timetable.poll(at(10), Some(at(360))), Some(WithVolumes));
     }
 
     #[test]

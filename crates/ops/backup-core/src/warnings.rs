@@ -1,6 +1,7 @@
 //! The files that a backup lacks or may have torn, as its manifest records them.
 
 use alloc::borrow::ToOwned as _;
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -28,9 +29,9 @@ pub enum Reason {
     Special,
     /// It is the directory of a bound volume of this machine, and does not exist.
     Absent,
-    /// Its volume was read without a snapshot while Pods used it. The path is the cause.
+    /// Its volume is not of one instant with the rest of its Pod's data. The path is the cause.
     Torn,
-    /// Its volume is on another machine, which did not send it. The path is the cause.
+    /// Its volume could not be read, or its node did not send it. The path is the cause.
     Unreachable,
     /// A reason of a later release.
     #[serde(other)]
@@ -68,8 +69,8 @@ impl Reason {
             Self::Absent => {
                 "it is not on this machine, and missing from the backup; mount its disk"
             }
-            Self::Torn => "it was copied file by file while in use, and may be torn",
-            Self::Unreachable => "its node did not send it, so it is missing from the backup",
+            Self::Torn => "it was in use during the backup, and may be torn",
+            Self::Unreachable => "it could not be read, and is missing from the backup",
             Self::Unknown => "files may be missing from the backup or inconsistent",
         }
     }
@@ -125,6 +126,18 @@ impl Warnings {
         self.0.iter().filter(is_missing).filter_map(|group| group.volume.as_deref())
     }
 
+    /// A clause that names the volumes that are missing or may be torn; `None` if all are complete.
+    pub fn incompleteness(&self) -> Option<String> {
+        let groups = self.0.iter().filter(|group| group.reason != Reason::Special);
+        let volumes = BTreeSet::from_iter(groups.filter_map(|group| group.volume.as_deref()));
+
+        let count = volumes.len();
+        let named = Vec::from_iter(volumes.into_iter().take(MAX_PRINTED)).join(", ");
+        (count > 0).then(|| {
+            format!("volumes are missing or may be torn ({count}): {}", named.escape_debug())
+        })
+    }
+
     /// Only the warnings of the volumes that are wanted.
     #[must_use]
     pub fn of_volumes(mut self, is_wanted: impl Fn(&str) -> bool) -> Self {
@@ -170,6 +183,22 @@ mod tests {
         let paragraphs: Vec<_> = warnings.paragraphs().collect();
         assert_eq!(paragraphs[0].lines().count(), 1 + MAX_PRINTED);
         assert!(paragraphs[1].starts_with("volume b: ") && paragraphs[1].ends_with(r#"\u{1b}""#));
+    }
+
+    #[test]
+    fn any_doubt_about_a_volumes_data_makes_a_backup_incomplete() {
+        let mut warnings = Warnings::default();
+        warnings.add(Some("a"), Reason::Special, "/a/mysql.sock");
+        warnings.add(None, Reason::Vanished, "/etc/knarr/config.yaml.d/a.yaml");
+        assert_eq!(warnings.incompleteness(), None);
+
+        warnings.add(Some("b"), Reason::Torn, "no space");
+        warnings.add(Some("b"), Reason::Changed, "/b/log");
+        warnings.add(Some("c"), Reason::Unknown, "");
+        assert_eq!(
+            warnings.incompleteness().unwrap(),
+            "volumes are missing or may be torn (2): b, c"
+        );
     }
 
     #[test]

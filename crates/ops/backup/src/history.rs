@@ -13,7 +13,7 @@ use knarr_history_core::{Author, fields};
 use knarr_json_core::Value;
 use knarr_os::clock::resolve_time_of_day;
 use knarr_store::mvcc::{Event, Item, KeyRange, KeyValue, Revision};
-use knarr_store::{Clock as _, ExpiredRenewals, Past, PastError, ReadDisk, SystemClock};
+use knarr_store::{Clock as _, ExpiredRenewals, OpenError, Past, PastError, ReadDisk, SystemClock};
 
 use crate::Error;
 
@@ -35,6 +35,12 @@ pub fn past(data: &Path) -> Result<Past, Error> {
     };
     let disk = ReadDisk::open(&dir).map_err(|error| unreadable(&error))?;
     Past::open(Arc::new(disk)).map_err(|error| unreadable(&error))
+}
+
+/// Whether a data directory has a store whose files contradict its acknowledged writes.
+pub fn is_damaged(data: &Path) -> bool {
+    let disk = ReadDisk::open(knarr_os::paths::store(data));
+    disk.is_ok_and(|disk| matches!(Past::open(Arc::new(disk)), Err(OpenError::Corrupt { .. })))
 }
 
 /// Whether the newest state has any key. That of a server that has not joined its group has none.

@@ -12,9 +12,10 @@ pub mod history;
 pub mod in_place;
 pub mod nodes;
 pub mod objects;
+pub mod original;
 pub mod s3;
 pub mod series;
 pub mod volumes;
 
 pub use error::Error;
-pub use knarr_backup_core::{retention, timetable, warnings};
+pub use knarr_backup_core::{retention, room, timetable, warnings};

@@ -14,13 +14,15 @@ use hyper::body::{Body, Frame, Incoming};
 use hyper::{Request, Response, Uri};
 use knarr_api_core::json::items;
 use knarr_api_core::quantity::Quantity;
-use knarr_api_core::{Resource, encoded};
+use knarr_api_core::{ObjectKey, Reason, Resource, encoded};
 use knarr_client::Client;
 use knarr_client::discovery::is_unserved;
 use knarr_copier::archive::{Encoded, Member, append, append_file, read_members};
+use knarr_gostd_core::duration::parse_nanos;
 use knarr_http_client::{BoxError, Connector, Options, read_body, send_once, with_causes};
 use knarr_json_core::Value;
 use knarr_kubeconfig::Kubeconfig;
+use knarr_kubelet::ExportRequest;
 use knarr_os::sync::lock;
 use knarr_pod_api_core::kept_volumes::{RECORDS, is_being_purged};
 use knarr_pod_api_core::local_volumes::{CreateVolume, Creation, is_local_path, is_volume_name};
@@ -28,6 +30,7 @@ use knarr_pod_api_core::storage::LOCAL_VOLUME_UNUSED;
 use knarr_pod_api_core::volume_archives::{
     EXPORT_PATH, Export, IMPORT_PATH, MAX_MESSAGE, NOTE, Note,
 };
+use knarr_pod_api_core::volume_snapshots::CLASSES;
 use knarr_views_core::{ConditionStatus, Node, PersistentVolume, PersistentVolumePhase};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::mpsc;
@@ -43,6 +46,8 @@ pub(crate) const SILENCE: Duration = Duration::from_mins(5);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval of [`Note::Waiting`] in an import.
 const KEEPALIVE: Duration = Duration::from_secs(30);
+/// The VolumeSnapshotClass whose `maxPause` applies to backups.
+const CLASS: &str = "local-path";
 const NODES: Resource = Resource::new("v1", "nodes");
 const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
 
@@ -64,7 +69,10 @@ impl Nodes {
         let tls = knarr_pki::client_config(config.trust(), config.client.as_ref());
         let connector = Connector::new(tls.map_err(io::Error::other)?, Options::default());
 
-        let list = runtime.block_on(client.list(NODES, "", "")).map_err(io::Error::other)?;
+        // A server without quorum accepts connections, and does not answer.
+        let list =
+            runtime.block_on(async { timeout(ANSWER_TIMEOUT, client.list(NODES, "", "")).await });
+        let list = list?.map_err(io::Error::other)?;
         let nodes = items(&list, "/items").cloned().collect();
         let server = config.server.parse().map_err(io::Error::other)?;
         Ok(Self { runtime, client, connector, server, nodes })
@@ -86,7 +94,7 @@ impl Nodes {
         nodes().find(|node| node.metadata().name() == host).or_else(labelled)
     }
 
-    /// The local volumes, also kept ones, by the names of their nodes. Unused ones have no data.
+    /// The local volumes, also kept ones, with data, by the names of their nodes.
     pub fn volumes(&self) -> io::Result<BTreeMap<String, Vec<Volume>>> {
         let list = |resource| self.runtime.block_on(self.client.list(resource, "", ""));
         let volumes = list(VOLUMES).map_err(io::Error::other)?;
@@ -98,13 +106,7 @@ impl Nodes {
         let mut by_name = BTreeMap::new();
         for tree in items(&volumes, "/items").chain(items(&records, "/items")) {
             let volume = PersistentVolume(tree);
-            let name = volume.metadata().name();
-            let is_released = volume.status().phase() == PersistentVolumePhase::Released;
-            let has_data = is_local_path(volume)
-                && is_volume_name(name)
-                && !(is_released && is_being_purged(volume))
-                && volume.metadata().annotation(LOCAL_VOLUME_UNUSED).is_none();
-            by_name.extend(has_data.then_some((name, volume)));
+            by_name.extend(has_data(volume).then(|| (volume.metadata().name(), volume)));
         }
 
         let mut by_node = BTreeMap::<String, Vec<Volume>>::new();
@@ -120,6 +122,21 @@ impl Nodes {
             });
         }
         Ok(by_node)
+    }
+
+    /// How long a backup may pause a Pod, in milliseconds; `None` for the default.
+    pub fn max_pause_ms(&self) -> io::Result<Option<u64>> {
+        let key = ObjectKey::new("", CLASS);
+        let class = match self.runtime.block_on(self.client.get(CLASSES, &key)) {
+            Err(error) if error.is(Reason::NotFound) || is_unserved(&error) => return Ok(None),
+            class => class.map_err(io::Error::other)?,
+        };
+        let Some(text) = class["parameters"]["maxPause"].as_str() else { return Ok(None) };
+
+        let pause = parse_nanos(text).and_then(|nanos| u64::try_from(nanos / 1_000_000).ok());
+        pause.filter(|ms| *ms > 0).map(Some).ok_or_else(|| {
+            io::Error::other(format!("the VolumeSnapshotClass {CLASS} has an invalid maxPause"))
+        })
     }
 
     /// Fails unless a node is Ready, so that nothing waits for one that is off.
@@ -161,15 +178,9 @@ impl Nodes {
         }
     }
 
-    fn request_export(
-        &self,
-        node: &str,
-        volumes: &[Volume],
-        only_size: bool,
-    ) -> io::Result<Download> {
+    fn request_export(&self, node: &str, request: &ExportRequest) -> io::Result<Download> {
         self.check_ready(node)?;
-        let volumes = volumes.iter().map(|volume| volume.name.clone()).collect();
-        let body = Full::new(Bytes::from(serde_json::to_vec(&Export { volumes, only_size })?));
+        let body = Full::new(Bytes::from(serde_json::to_vec(request)?));
 
         let post = self.post(node, EXPORT_PATH, body);
         let response = self.runtime.block_on(async { timeout(ANSWER_TIMEOUT, post).await })??;
@@ -178,14 +189,22 @@ impl Nodes {
     }
 
     /// The archive of a node's volumes.
-    pub fn export(&self, node: &str, volumes: &[Volume]) -> io::Result<impl Read + use<>> {
-        self.request_export(node, volumes, false)
+    pub fn export(
+        &self,
+        node: &str,
+        volumes: &[Volume],
+        max_pause_ms: Option<u64>,
+    ) -> io::Result<impl Read + use<>> {
+        self.request_export(node, &export_request(volumes, max_pause_ms))
     }
 
     /// About how many bytes that archive has.
     pub fn size(&self, node: &str, volumes: &[Volume]) -> io::Result<u64> {
+        let mut request = export_request(volumes, None);
+        request.export.only_size = true;
+
         let mut size = 0;
-        read_members(self.request_export(node, volumes, true)?, |_, data| {
+        read_members(self.request_export(node, &request)?, |_, data| {
             if let Note::Size(bytes) = serde_json::from_reader(data.take(MAX_MESSAGE as u64))? {
                 size = bytes;
             }
@@ -223,6 +242,20 @@ impl Nodes {
         });
         Ok(Import { volume: request.name.clone(), tar, answer, runtime })
     }
+}
+
+pub(crate) fn export_request(volumes: &[Volume], max_pause_ms: Option<u64>) -> ExportRequest {
+    let volumes = volumes.iter().map(|volume| volume.name.clone()).collect();
+    ExportRequest { export: Export { volumes, only_size: false }, max_pause_ms }
+}
+
+/// Whether a PersistentVolume or a KeptVolume has a directory on its node that a backup must hold.
+pub fn has_data(volume: PersistentVolume<'_>) -> bool {
+    let is_released = volume.status().phase() == PersistentVolumePhase::Released;
+    is_local_path(volume)
+        && is_volume_name(volume.metadata().name())
+        && !(is_released && is_being_purged(volume))
+        && volume.metadata().annotation(LOCAL_VOLUME_UNUSED).is_none()
 }
 
 /// Bounds what a node can add to a backup. Most file systems do not enforce a volume's capacity.

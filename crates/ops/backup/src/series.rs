@@ -55,6 +55,11 @@ impl Series {
         format!("{}{}", self.stem, time.strftime(SUFFIX))
     }
 
+    /// Tells it from other series. Servers record it.
+    pub fn id(&self) -> String {
+        self.location(Timestamp::UNIX_EPOCH)
+    }
+
     fn object(&self, url: &str) -> Result<Option<Object>, Error> {
         Object::with_credentials(url, self.endpoint.as_deref(), self.credentials)
     }

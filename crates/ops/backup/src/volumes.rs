@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use knarr_os::paths::NodePaths;
 
 pub use self::restore::{restore, send};
-pub use self::save::{Saved, Saver};
+pub use self::save::{Saved, Saver, are_nodes_running};
 use crate::format::{VOLUMES, Volume};
 
 /// Lists the volumes of the node below `root` and of its child nodes.

@@ -45,7 +45,7 @@ use crate::data_plane::DataPlane;
 use crate::kubelet::optional;
 use crate::{
     backup_schedule, connection, controller_manager, etcd, gateway, health, history_purge, ip_pool,
-    missed_rotation, recovery, scheduler, storage, virtual_ip,
+    missed_rotation, recovery, restored_copy, scheduler, storage, virtual_ip,
 };
 
 /// The prefix of the line that a server prints once it serves. Scripts wait for it.
@@ -81,6 +81,8 @@ pub struct ControlPlane {
     tasks: JoinSet<()>,
     /// Notified after an in-place restore.
     restored: watch::Receiver<()>,
+    /// True while this cluster is a restored copy whose original answers.
+    is_held: watch::Receiver<bool>,
     /// The tasks that serve the store's Raft peers.
     others: JoinSet<()>,
 }
@@ -148,9 +150,8 @@ impl ControlPlane {
         check_data_dir(config, &ranges)?;
 
         let (restored_sender, restored) = watch::channel(());
-        let restore_target = RestoreTarget::new(config.apiserver.encrypts(), restored_sender);
-        let joined =
-            storage::open(&config.backend, data, advertise, restore_target.clone()).await?;
+        let target = RestoreTarget::new(config.apiserver.encrypts(), restored_sender);
+        let joined = storage::open(&config.backend, data, advertise, target.clone()).await?;
         let (store, authority) = (joined.store.clone(), claim_data_dir(config)?);
 
         sd_notify::waiting("waiting for quorum", storage::wait_for_group(&store, data)).await;
@@ -158,8 +159,9 @@ impl ControlPlane {
         let authority = catch_up(config, &store, authority).await?;
         let ca_rotation = read_ca_rotation(data);
 
+        let (copy, virtual_ip) = restored_copy::check(config, &store, &authority, port).await?;
         let url = url_of(advertise);
-        let endpoint = url_of(config.virtual_ip.unwrap_or(advertise));
+        let endpoint = url_of(virtual_ip.unwrap_or(advertise));
         let admin_url = config.host_address.map_or_else(|| endpoint.clone(), url_of);
         let urls = Urls { server: url.clone(), endpoint: admin_url.clone() };
 
@@ -170,9 +172,10 @@ impl ControlPlane {
 
         let (server, versions) =
             new_api_server(config, &joined, credentials, port, &ranges).await?;
-        restore_target.attach(&server);
+        target.attach(&server);
+        let is_held = restored_copy::start(copy, &server, &shutdown).await?;
         let (tls_sender, tls) = watch::channel(initial_tls);
-        let mut tasks = serve(&server, config, listeners, &tls, &shutdown).await?;
+        let mut tasks = serve(&server, config, virtual_ip, listeners, &tls, &shutdown).await?;
 
         let settings = authority.as_ref().map(|authority| NodeSettings {
             info: cluster_info(config, &ranges, local_nodes, authority),
@@ -181,9 +184,7 @@ impl ControlPlane {
         });
         create_objects(&server, settings, sources.certificates.clone(), restored.clone()).await?;
         storage::record_etcd(&config.backend, data)?;
-        let pool = config.load_balancer_ranges.clone();
-        tokio::spawn(bootstrap::ensure_pool(Arc::downgrade(&server), pool).await?);
-        start_reconcilers(&mut tasks, &server, config, &shutdown);
+        start_reconcilers(&mut tasks, &server, config, &shutdown).await?;
         issue_admin_access(&server, data, authority.as_deref(), &sources, &joined).await?;
 
         let interval = config.certificate_check_interval;
@@ -209,6 +210,7 @@ impl ControlPlane {
             has_gateway_started: watch::channel(true).1,
             tasks,
             restored,
+            is_held,
             others: joined.served,
         })
     }
@@ -223,7 +225,7 @@ impl ControlPlane {
         let (dir, phase) = self.ca_rotation.clone();
         tokio::spawn(certificates::restart_after_rotation_step(dir, phase));
         if let Some(backups) = tasks.backups {
-            backup_schedule::start(backups, self.server.store().identity().cluster);
+            backup_schedule::start(backups, &self.server, self.is_held.clone(), shutdown.clone());
         }
 
         let Some(dir) = tasks.manifests else { return };
@@ -487,12 +489,15 @@ async fn create_objects(
     tokio::try_join!(issue, bootstrap::maintain_objects(server, settings, restored)).map(drop)
 }
 
-fn start_reconcilers(
+async fn start_reconcilers(
     tasks: &mut JoinSet<()>,
     server: &Arc<Server>,
     config: &ControlPlaneConfig,
     shutdown: &ShutdownSignal,
-) {
+) -> Result<(), Fatal> {
+    let ranges = config.load_balancer_ranges.clone();
+    tokio::spawn(bootstrap::ensure_pool(Arc::downgrade(server), ranges.clone()).await?);
+
     tasks.spawn(server.clone().maintain_identity(config.host_name.clone(), shutdown.clone()));
     if server.store().is_shared() {
         tasks.spawn(server.clone().stay_announced(shutdown.clone()));
@@ -504,9 +509,9 @@ fn start_reconcilers(
     let purge = history_purge::finish(client_of(server.clone()), config.data_dir.clone());
     tokio::spawn(process::unless_shutdown(shutdown.clone(), purge));
 
-    let ranges = config.load_balancer_ranges.clone();
     let pool = ip_pool::maintain_default(ranges, bootstrap_client(server.clone()));
     tokio::spawn(process::unless_shutdown(shutdown.clone(), pool));
+    Ok(())
 }
 
 /// Refuses a data directory that this server must not start on. Changes nothing.
@@ -649,6 +654,7 @@ pub fn bootstrap_client(server: Arc<Server>) -> Client {
 async fn serve(
     server: &Arc<Server>,
     config: &ControlPlaneConfig,
+    virtual_ip: Option<IpAddr>,
     listeners: Vec<TcpListener>,
     tls: &watch::Receiver<Arc<rustls::ServerConfig>>,
     shutdown: &ShutdownSignal,
@@ -659,7 +665,7 @@ async fn serve(
         tasks.spawn(serve);
     }
 
-    virtual_ip::start(config, server.store(), &mut tasks, shutdown).await?;
+    virtual_ip::start(config, virtual_ip, server.store(), &mut tasks, shutdown).await?;
 
     let etcd_api = etcd::serve_endpoint(
         &config.etcd_endpoint,

@@ -2,6 +2,7 @@
 #![allow(missing_docs, reason = "a layer of the binary, not a library")]
 
 mod backup_schedule;
+mod backup_status;
 pub mod bootstrap;
 pub mod certificates;
 mod cgroups;
@@ -30,6 +31,7 @@ pub mod node_shutdown;
 pub mod preflight;
 mod published_ports;
 pub mod recovery;
+mod restored_copy;
 pub mod scheduler;
 pub mod server_version;
 mod service_route;

@@ -38,7 +38,8 @@ pub async fn open(
 ) -> Result<OpenStore, Fatal> {
     match backend {
         Backend::Embedded { store, membership } => {
-            open_log(data, store, membership, address, target).await
+            let opened = open_log(data, store, membership, address, target).await;
+            opened.map_err(|error| with_remedy_for_damage(error, data))
         }
         Backend::Etcd(etcd) => {
             let store = connect(etcd).await?;
@@ -220,6 +221,27 @@ fn refuse_lost_state(data: &Path, has_members: bool) -> Result<(), Fatal> {
         )));
     }
     Ok(())
+}
+
+/// Adds the way out to the error of a store that does not open, if it is damaged.
+fn with_remedy_for_damage(Fatal(error): Fatal, data: &Path) -> Fatal {
+    if !knarr_backup::history::is_damaged(data) {
+        return Fatal(error);
+    }
+
+    let backup = match crate::backup_schedule::newest(data) {
+        Some(location) => format!("its newest scheduled backup: knarr restore {location}"),
+        None => "a backup: knarr restore FILE".to_owned(),
+    };
+    let restore = format!("restore {backup} --data-dir {}", data.display());
+    Fatal(match knarr_os::paths::server_token(data).exists() {
+        true => format!(
+            "{error}\nIf other servers have the cluster, move {} away and join them again. \
+             Otherwise, {restore}",
+            knarr_os::paths::store(data).display()
+        ),
+        false => format!("{error}\nTo recover this server, {restore}"),
+    })
 }
 
 fn open_error(error: OpenError, data: &Path) -> Fatal {

@@ -22,15 +22,16 @@ use crate::data_plane::DataPlane;
 /// The interval of the reports. The data plane disregards an old one.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Makes this server a candidate for its virtual IP, if it has one. A leader has the address on
-/// return.
+/// Makes this server a candidate for its virtual IP, if it may have one. A leader has the address
+/// on return.
 pub(crate) async fn start(
     config: &ControlPlaneConfig,
+    address: Option<IpAddr>,
     store: &Store,
     tasks: &mut JoinSet<()>,
     shutdown: &ShutdownSignal,
 ) -> Result<(), Fatal> {
-    let Some(address) = config.virtual_ip else {
+    let Some(address) = address else {
         // It may be left from before the restart.
         let socket = ControlSocket::new(&config.data_dir, Role::VirtualIp);
         return Ok(tokio::task::block_in_place(|| socket.stop(1)).map(drop)?);

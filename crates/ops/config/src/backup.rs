@@ -10,8 +10,15 @@ use knarr_backup::series::Series;
 use knarr_cron_core::Schedule;
 use knarr_process::fatal::Fatal;
 
+use crate::remembered::Remembered;
+
 /// The default of `--backup-dir`, in the data directory.
 const DEFAULT_DIR: &str = "backups";
+/// The default of `--backup-schedule`.
+const DEFAULT_SCHEDULE: &str = "@every 12h";
+
+const S3_NEEDS_CHOICE: &str = "a backup in S3 would give its readers the cluster's keys: set \
+    backup-recipient to an age public key, or set backup-unencrypted";
 
 /// Backup encryption flags.
 #[derive(Clone, Debug, Args)]
@@ -66,19 +73,34 @@ impl S3Flags {
     }
 }
 
+/// The value of `--backup-schedule`.
+#[derive(Clone, Debug)]
+enum When {
+    Never,
+    At(Schedule),
+}
+
+fn when(text: &str) -> Result<When, String> {
+    match text {
+        "never" => Ok(When::Never),
+        _ => Schedule::parse(text).map(When::At),
+    }
+}
+
 /// Flags of scheduled backups.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Scheduled backups")]
 pub struct ScheduleFlags {
-    /// Back up on this cron schedule in UTC, such as "0 */12 * * *" or "@every 6h".
-    #[arg(long, value_name = "CRON", value_parser = Schedule::parse)]
-    #[arg(conflicts_with = "etcd_servers")]
-    backup_schedule: Option<Schedule>,
+    /// Cron schedule of backups in UTC, such as "0 3 * * *", or "never" [default: "@every 12h"].
+    ///
+    /// A cluster of `knarr create cluster`, or with an external etcd, has none by default.
+    #[arg(long, value_name = "CRON", value_parser = when)]
+    backup_schedule: Option<When>,
     /// Destination: a directory, or s3://BUCKET/FOLDER [default: DATA_DIR/backups].
-    #[arg(long, value_name = "DIR", requires = "backup_schedule")]
+    #[arg(long, value_name = "DIR")]
     backup_dir: Option<String>,
     /// Number of this server's scheduled backups to keep.
-    #[arg(long, default_value_t = 5, value_name = "COUNT", requires = "backup_schedule")]
+    #[arg(long, default_value_t = 5, value_name = "COUNT")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     backup_retention: u16,
     /// Include this machine's local volumes in scheduled backups.
@@ -90,8 +112,11 @@ pub struct ScheduleFlags {
     #[arg(long, requires = "backup_dir")]
     backup_all_volumes: bool,
     /// Encrypt scheduled backups to this age public key. May be repeated.
-    #[arg(long, value_name = "KEY", requires = "backup_schedule")]
+    #[arg(long, value_name = "KEY")]
     backup_recipient: Vec<String>,
+    /// Upload scheduled backups to S3 even without --backup-recipient.
+    #[arg(long)]
+    backup_unencrypted: bool,
     /// URL of an S3-compatible server [default: AWS_ENDPOINT_URL, or AWS].
     #[arg(long, value_name = "URL", requires = "backup_dir")]
     backup_endpoint_url: Option<String>,
@@ -100,14 +125,23 @@ pub struct ScheduleFlags {
 /// The configuration of scheduled backups.
 pub struct BackupSchedule {
     pub schedule: Schedule,
+    /// Whether no setting has asked for these backups.
+    pub is_default: bool,
+    /// Whether the destination is outside the data directory, where another cluster may use it.
+    pub is_shared: bool,
+    /// Why no backup may be made, if the settings lack a choice.
+    pub refusal: Option<&'static str>,
     pub series: Series,
     pub retention: usize,
     /// The flags of `knarr backup`.
     pub arguments: Vec<String>,
-    /// The flags that add volumes; none if they are not included.
+    /// The flags that select the volumes; none if they are not included.
     pub volume_arguments: Vec<String>,
-    /// The file that records which backups hold each volume.
-    pub index: PathBuf,
+    /// The server's name in the names of its backups.
+    pub server: String,
+    pub data_dir: PathBuf,
+    /// The root directory of the machine's node.
+    pub root_dir: PathBuf,
 }
 
 impl ScheduleFlags {
@@ -125,7 +159,12 @@ impl ScheduleFlags {
         root: &Path,
         server: &str,
     ) -> Result<Option<BackupSchedule>, Fatal> {
-        let Some(schedule) = self.backup_schedule.clone() else { return Ok(None) };
+        let is_default = self.backup_schedule.is_none() && self.backup_dir.is_none();
+        let schedule = match &self.backup_schedule {
+            Some(When::Never) => return Ok(None),
+            Some(When::At(schedule)) => schedule.clone(),
+            None => Schedule::parse(DEFAULT_SCHEDULE).expect("it is valid"),
+        };
         // Fails now, not at the first backup, if a recipient is invalid.
         encryptor(&self.backup_recipient, None)?;
 
@@ -140,6 +179,7 @@ impl ScheduleFlags {
         let mut arguments = vec![format!("--data-dir={}", data_dir.display())];
         arguments.extend(self.backup_recipient.iter().map(|key| format!("--recipient={key}")));
         arguments.extend(endpoint.iter().map(|url| format!("--endpoint-url={url}")));
+        arguments.extend(self.backup_unencrypted.then(|| "--unencrypted".to_owned()));
 
         let mut volume_arguments = Vec::new();
         if self.backup_volumes || self.backup_all_volumes {
@@ -147,14 +187,28 @@ impl ScheduleFlags {
             volume_arguments = vec![scope.to_owned(), format!("--root-dir={}", root.display())];
         }
 
-        let series = Series::new(&destination, server, endpoint);
+        let has_choice = self.backup_unencrypted || !self.backup_recipient.is_empty();
         Ok(Some(BackupSchedule {
             schedule,
-            series,
+            is_default,
+            is_shared: !Path::new(&destination).starts_with(data_dir),
+            refusal: (destination.starts_with("s3://") && !has_choice).then_some(S3_NEEDS_CHOICE),
+            series: Series::new(&destination, server, endpoint),
             retention: self.backup_retention.into(),
             arguments,
             volume_arguments,
-            index: data_dir.join("backup-index.json"),
+            server: server.to_owned(),
+            data_dir: data_dir.to_owned(),
+            root_dir: root.to_owned(),
         }))
+    }
+}
+
+impl BackupSchedule {
+    /// False for the default schedule of a cluster that `knarr create cluster` has made. That is
+    /// recorded only once its API server serves.
+    pub fn is_needed(&self) -> bool {
+        let cluster = Remembered::read(&self.data_dir).ok().flatten();
+        !(self.is_default && cluster.is_some_and(|cluster| cluster.is_disposable))
     }
 }

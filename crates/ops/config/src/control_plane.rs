@@ -106,14 +106,15 @@ impl ServerFlags {
         let parts = [self.cluster_name(), host_name(), self.backend.group.site.clone()];
         let server = parts.join("-");
         let node_root = root.unwrap_or(Path::new("/"));
-        Ok(HostTasks {
-            manifests: self.add_ons.manifests(root, &self.data_dir),
-            backups: self.backups.config(
-                &self.data_dir,
-                node_root,
-                server.trim_end_matches('-'),
-            )?,
-        })
+        let mut backups =
+            self.backups.config(&self.data_dir, node_root, server.trim_end_matches('-'))?;
+
+        let has_etcd = !self.backend.etcd_servers.is_empty();
+        if backups.take_if(|_| has_etcd).is_some_and(|backups| !backups.is_default) {
+            let remedy = "remove --backup-schedule and --backup-dir, and take snapshots of etcd";
+            return Err(Fatal(format!("knarr does not back up --etcd-servers: {remedy}")));
+        }
+        Ok(HostTasks { manifests: self.add_ons.manifests(root, &self.data_dir), backups })
     }
 
     /// The name of the cluster and of its context in kubeconfig files.

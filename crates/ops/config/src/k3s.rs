@@ -217,7 +217,8 @@ impl<'a> Translator<'a> {
         let is_on = |key: &str| last(key).is_some_and(|value| normalized(value) == "true");
 
         if is_on("etcd-disable-snapshots") {
-            return;
+            self.origin.clone_from(&keys["etcd-disable-snapshots"].origin);
+            return self.set("backup-schedule", "never".to_owned());
         }
 
         let mut snapshot_rows = rows().filter(|(.., rule)| *rule == "snapshots");

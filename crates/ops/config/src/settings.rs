@@ -33,8 +33,16 @@ const NO_VALUE: &str = "\0";
 /// The subcommand that has its own variables and file.
 const SELF_CONFIGURED: &str = "etcd";
 /// Flags that no key or variable sets: each overrides a safeguard of one command.
-pub const COMMAND_LINE_ONLY: [&str; 6] =
-    ["sha256", "no-backup", "allow-downgrade", "prune", "overwrite", "all"];
+pub const COMMAND_LINE_ONLY: [&str; 8] = [
+    "sha256",
+    "no-backup",
+    "allow-downgrade",
+    "prune",
+    "overwrite",
+    "all",
+    "allow-incomplete",
+    "unencrypted",
+];
 /// Commands that fail if the configuration exists but is unreadable: it may hold security settings.
 const SERVING: [&str; 4] = ["up", "server", "kube-apiserver", "agent"];
 /// The other commands that run until they are stopped.

@@ -80,6 +80,14 @@ pub fn begin(data: &Path, command: &str) -> Result<(), Fatal> {
     Ok(knarr_pki::write_public(&data.join(recovery::INCOMPLETE), command.as_bytes())?)
 }
 
+/// As [`begin`], for a data directory whose store is damaged. That store is moved to `aside`.
+pub fn begin_repair(data: &Path, command: &str, aside: &Path) -> Result<(), Fatal> {
+    pid_file::lock(data)?;
+    // The marker first: a server that found no store would start an empty cluster.
+    knarr_pki::write_public(&data.join(recovery::INCOMPLETE), command.as_bytes())?;
+    Ok(std::fs::rename(knarr_os::paths::store(data), aside)?)
+}
+
 /// Lets servers start on the data directory, with a new CA if it has none.
 pub fn finish(data: &Path) -> Result<(), Fatal> {
     if !knarr_os::paths::pki(data).join("ca.key").exists() {

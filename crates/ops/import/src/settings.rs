@@ -171,6 +171,10 @@ impl Sources {
             let has_keys = variables.contains_key(SECRET_KEY) || existing.contains(SECRET_KEY);
             if has_keys {
                 plan.notes.push("local copies of the backups in S3".to_owned());
+                plan.notes.push(
+                    "backups in S3, until you set `backup-recipient` or `backup-unencrypted`"
+                        .to_owned(),
+                );
             } else {
                 self.config.take("etcd-s3");
                 plan.notes.push(format!(

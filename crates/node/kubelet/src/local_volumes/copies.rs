@@ -12,12 +12,11 @@ use knarr_cri::RuntimeService;
 use knarr_kubelet_core::eviction::Threshold;
 use knarr_kubelet_core::kept_volumes::{eviction_reserve, reserve};
 use knarr_kubelet_core::volume_plugins::LOCAL_VOLUMES;
-use knarr_mount::remove_dir_all;
 use knarr_pod_api_core::local_volumes::{CloneSource, CreateVolume, Creation};
 use knarr_pod_api_core::volume_snapshots::{
     DEFAULT_MAX_PAUSE, NewSnapshot, SnapshotInfo, is_snapshot_name,
 };
-use tracing::{info, warn};
+use tracing::info;
 
 use super::directories::{Origin, VolumeDirs, make_empty_volume};
 use crate::agent::Node;
@@ -129,21 +128,21 @@ impl Copier {
         }
 
         let tree = Tree { volume: &source.name, source: dir, target: target.to_owned(), limits };
-        let Err(error) = self.copy_at_once(std::slice::from_ref(&tree), DEFAULT_MAX_PAUSE) else {
-            let is_one_of_several =
-                |it: &BTreeSet<String>| it.len() > 1 && it.contains(&source.name);
-            if !self.mounts()?.iter().any(is_one_of_several) {
-                return Ok(());
-            }
-            let why = "its Pods also use other local volumes, whose clones get other instants; \
-                restore VolumeSnapshots that were created together instead";
-            return self.dirs.write_origin(name, &Origin::Torn(why.into()));
-        };
+        self.copy_at_once(&[tree], DEFAULT_MAX_PAUSE).map_err(|error| {
+            explain_timeout(
+                error,
+                DEFAULT_MAX_PAUSE,
+                "restore a VolumeSnapshot with a longer maxPause",
+            )
+        })?;
 
-        empty(target)?;
-        copy_tree(&tree.source, target, &tree.limits)?;
-        warn!(name, %error, "failed to take a snapshot for a clone, which may be torn");
-        self.dirs.write_origin(name, &Origin::Torn(format!("it was copied file by file: {error}")))
+        let is_one_of_several = |it: &BTreeSet<String>| it.len() > 1 && it.contains(&source.name);
+        if !self.mounts()?.iter().any(is_one_of_several) {
+            return Ok(());
+        }
+        let why = "its Pods also use other local volumes, whose clones get other instants; \
+            restore VolumeSnapshots that were created together instead";
+        self.dirs.write_origin(name, &Origin::Torn(why.into()))
     }
 
     /// Takes snapshots of one instant. Each is incomplete until [`VolumeDirs::commit`].
@@ -183,7 +182,9 @@ impl Copier {
             }
         }
 
-        let taken = self.copy_at_once(&trees, max_pause)?;
+        let taken = self.copy_at_once(&trees, max_pause).map_err(|error| {
+            explain_timeout(error, max_pause, "raise maxPause in the VolumeSnapshotClass")
+        })?;
         let taken_at = jiff::Timestamp::try_from(taken.taken_at).map_err(io::Error::other)?;
         let volumes: Vec<String> = snapshots.iter().map(|it| it.source.name.clone()).collect();
         let pause_ms = u64::try_from(taken.pause.as_millis()).unwrap_or(u64::MAX);
@@ -206,9 +207,7 @@ impl Copier {
         let volumes: Vec<String> = trees.iter().map(|tree| tree.volume.to_owned()).collect();
         let paths: Vec<_> = trees.iter().map(|it| (&*it.source, &*it.target, &it.limits)).collect();
 
-        let taken = snapshot(&paths, |last_pass| self.pause(&volumes, max_pause, last_pass));
-        taken
-            .map_err(|error| explain_timeout(error, max_pause, "maxPause in a VolumeSnapshotClass"))
+        snapshot(&paths, |last_pass| self.pause(&volumes, max_pause, last_pass))
     }
 
     /// Updates the snapshots from which standby copies are sent, and returns their instant.
@@ -220,7 +219,7 @@ impl Copier {
     ) -> io::Result<SystemTime> {
         let taken = update_stages(stages, |last_pass| self.pause(volumes, max_pause, last_pass));
         taken.map_err(|error| {
-            explain_timeout(error, max_pause, "standbyMaxPause in the StorageClass")
+            explain_timeout(error, max_pause, "raise standbyMaxPause in the StorageClass")
         })
     }
 
@@ -246,11 +245,11 @@ impl Copier {
     }
 }
 
-fn explain_timeout(error: io::Error, max_pause: Duration, setting: &str) -> io::Error {
+fn explain_timeout(error: io::Error, max_pause: Duration, remedy: &str) -> io::Error {
     match error.kind() {
         io::ErrorKind::TimedOut => io::Error::other(format!(
             "the files that its Pods keep changing cannot be copied within a pause of \
-             {max_pause:?}: raise {setting}, or use XFS or Btrfs"
+             {max_pause:?}: {remedy}, or use XFS or Btrfs"
         )),
         _ => error,
     }
@@ -269,16 +268,4 @@ pub fn mounted_volumes(pods: &Path) -> io::Result<Vec<BTreeSet<String>>> {
         Err(error) => absent(error).map(|()| BTreeSet::<String>::new()),
     };
     names_in(pods)?.iter().map(|pod| names_in(&pods.join(pod).join(LOCAL_VOLUMES))).collect()
-}
-
-/// Removes the contents of a directory, which keeps its quota.
-fn empty(dir: &Path) -> io::Result<()> {
-    fs::read_dir(dir)?.try_for_each(|entry| {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            remove_dir_all(entry.path())
-        } else {
-            fs::remove_file(entry.path())
-        }
-    })
 }

@@ -24,7 +24,10 @@ use knarr_mount::disk_usage;
 use knarr_os::socket_path::SocketPath;
 use knarr_pod_api_core::local_volumes::{CloneSource, is_volume_name};
 use knarr_pod_api_core::volume_archives::{EXPORT_SOCKET, Export, MAX_MESSAGE, NOTE, Note};
-use knarr_pod_api_core::volume_snapshots::{DEFAULT_MAX_PAUSE, NewSnapshot, content_name};
+use knarr_pod_api_core::volume_snapshots::{
+    DEFAULT_MAX_PAUSE, LONGEST_PAUSE, NewSnapshot, content_name,
+};
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Handle;
@@ -45,9 +48,24 @@ const CHUNK: usize = 128 << 10;
 /// The room for an entry's headers in [`Note::Size`].
 const ENTRY_OVERHEAD: i64 = 1536;
 
+/// An [`Export`] with the limit of its pauses, which a node may not read from the API.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ExportRequest {
+    /// The volumes.
+    #[serde(flatten)]
+    pub export: Export,
+    /// `None` for the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_pause_ms: Option<u64>,
+}
+
 /// Starts an export, and returns the chunks of its archive.
-fn start(node: &Arc<Node>, request: Export) -> Result<mpsc::Receiver<Bytes>, String> {
-    if !request.volumes.iter().all(|name| is_volume_name(name)) {
+fn start(node: &Arc<Node>, request: ExportRequest) -> Result<mpsc::Receiver<Bytes>, String> {
+    let ExportRequest { export, max_pause_ms } = request;
+    let max_pause =
+        max_pause_ms.map_or(DEFAULT_MAX_PAUSE, Duration::from_millis).min(LONGEST_PAUSE);
+    if !export.volumes.iter().all(|name| is_volume_name(name)) {
         return Err("invalid volume name".to_owned());
     }
 
@@ -55,16 +73,17 @@ fn start(node: &Arc<Node>, request: Export) -> Result<mpsc::Receiver<Bytes>, Str
     let out = BufWriter::with_capacity(CHUNK, Chunks { chunks, runtime: Handle::current() });
     let (node, copier) = (node.clone(), Copier::of(node));
     tokio::task::spawn_blocking(move || {
-        let mut exporter = Exporter { node: &node, copier: &copier, tar: tar::Builder::new(out) };
-        if let Err(error) = exporter.run(request) {
+        let mut exporter =
+            Exporter { node: &node, copier: &copier, max_pause, tar: tar::Builder::new(out) };
+        if let Err(error) = exporter.run(export) {
             warn!(%error, "failed to send volumes to a backup");
         }
     });
     Ok(archive)
 }
 
-/// The answer to a POST of [`Export`].
-pub(super) fn answer(node: &Arc<Node>, request: Export) -> Result<Answer, String> {
+/// The answer to a POST of [`ExportRequest`].
+pub(super) fn answer(node: &Arc<Node>, request: ExportRequest) -> Result<Answer, String> {
     let mut archive = start(node, request)?;
     let frames =
         stream::poll_fn(move |cx| archive.poll_recv(cx).map(|it| it.map(Frame::data).map(Ok)));
@@ -137,6 +156,7 @@ impl Write for Chunks {
 struct Exporter<'a> {
     node: &'a Node,
     copier: &'a Copier,
+    max_pause: Duration,
     tar: tar::Builder<BufWriter<Chunks>>,
 }
 
@@ -158,15 +178,18 @@ impl Exporter<'_> {
             return self.note(&Note::Size(bytes));
         }
         // The mounts are listed anew for each group, because the last may have taken hours.
+        let mut sent = BTreeSet::new();
         while let Some(first) = present.pop_first() {
             let group = take_group(first, &mut present, &self.copier.mounts()?);
-            self.send_group(&group)?;
+            self.send_group(&group, &sent)?;
+            sent.extend(group);
         }
         Ok(())
     }
 
-    fn send_group(&mut self, volumes: &[String]) -> io::Result<()> {
-        let (copier, jobs) = (self.copier, &self.node.volume_jobs);
+    /// `sent` are the volumes of the earlier groups.
+    fn send_group(&mut self, volumes: &[String], sent: &BTreeSet<String>) -> io::Result<()> {
+        let (copier, jobs, max_pause) = (self.copier, &self.node.volume_jobs, self.max_pause);
         let instant = jiff::Timestamp::now().as_nanosecond();
         let snapshot = |volume: &String| NewSnapshot {
             name: content_name(&format!("backup-{instant}-{volume}")),
@@ -176,8 +199,8 @@ impl Exporter<'_> {
         // They stay incomplete, so that the node removes what is left after an error or a crash.
         let _holds: Vec<_> = snapshots.iter().map(|it| jobs.hold(&it.name)).collect();
 
-        let taken =
-            self.while_waiting(|cancel| copier.take(&snapshots, DEFAULT_MAX_PAUSE, cancel))?;
+        let taken = self.while_waiting(|cancel| copier.take(&snapshots, max_pause, cancel))?;
+        let mounts = copier.mounts()?;
         for NewSnapshot { name, source } in &snapshots {
             let volume = source.name.clone();
             let dir = copier.dirs.path(if taken.is_ok() { name } else { &volume });
@@ -194,21 +217,24 @@ impl Exporter<'_> {
                     continue;
                 }
             };
-            self.send_volume(volume, &tree, taken.as_ref().err())?;
+            let split = split_from_pod(&volume, sent, &mounts);
+            self.send_volume(volume, &tree, taken.as_ref().err(), split)?;
         }
 
         self.while_waiting(|_| snapshots.iter().for_each(|it| drop(copier.dirs.remove(&it.name))))
     }
 
-    /// `failure` is that of the snapshot, if `tree` is the volume itself.
+    /// `failure` is that of the snapshot, if `tree` is the volume itself. `split` is the result of
+    /// [`split_from_pod`].
     fn send_volume(
         &mut self,
         volume: String,
         tree: &File,
         failure: Option<&io::Error>,
+        split: Option<String>,
     ) -> io::Result<()> {
         let is_mounted = self.copier.is_mounted(&volume)?;
-        let torn = failure.filter(|_| is_mounted).map(io::Error::to_string);
+        let torn = failure.filter(|_| is_mounted).map(io::Error::to_string).or(split);
         self.note(&Note::Begin { volume: volume.clone(), torn })?;
 
         let write = if failure.is_some() { write_live_tree } else { write_tree };
@@ -268,6 +294,17 @@ fn take_group(
     group
 }
 
+/// Why a volume is of another instant than the rest of its Pod: that has started during the export.
+fn split_from_pod(
+    volume: &str,
+    sent: &BTreeSet<String>,
+    mounts: &[BTreeSet<String>],
+) -> Option<String> {
+    let mut beside = mounts.iter().filter(|volumes| volumes.contains(volume)).flatten();
+    let earlier = beside.find(|other| sent.contains(*other))?;
+    Some(format!("its Pod started after its other volume {earlier} had been saved"))
+}
+
 /// Only an estimate is needed, and the export reports a volume that cannot be read.
 fn size(dir: &Path) -> u64 {
     let usage = disk_usage(dir).ok().filter(|usage| usage.bytes < i64::MAX);
@@ -300,9 +337,20 @@ impl Sink for Members<'_> {
 mod tests {
     use super::*;
 
+    fn set(names: &str) -> BTreeSet<String> {
+        names.split(' ').map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn volume_is_torn_if_its_pod_has_another_that_was_sent_before() {
+        let mounts = ["data wal", "other"].map(set);
+
+        assert!(split_from_pod("wal", &set("data"), &mounts).unwrap().contains("volume data"));
+        assert_eq!(split_from_pod("other", &set("data wal"), &mounts), None);
+    }
+
     #[test]
     fn volumes_that_share_pods_form_one_group() {
-        let set = |names: &str| names.split(' ').map(str::to_owned).collect::<BTreeSet<_>>();
         let mounts = ["c d", "a c unrequested", "b e"].map(set);
         let mut rest = set("b c d e");
 

@@ -2,19 +2,20 @@
 //!
 //! A running node sends its volumes as [an archive](knarr_pod_api_core::volume_archives), from
 //! snapshots. Those of a stopped node on this machine are read here, while its containers may run.
+//! A volume that cannot be read gets a warning, and never costs the others.
 
 use std::io::{self, BufReader, ErrorKind, Read, Write as _};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use knarr_copier::archive::{Finding, Kind, Member, Sink, read_members, write_live_tree};
 use knarr_os::socket_path::SocketPath;
 use knarr_pod_api_core::local_volumes::is_volume_name;
-use knarr_pod_api_core::volume_archives::{EXPORT_SOCKET, Export, MAX_MESSAGE, NOTE, Note};
+use knarr_pod_api_core::volume_archives::{EXPORT_SOCKET, MAX_MESSAGE, NOTE, Note};
 
 use super::{node_paths, open_volume, with_path};
 use crate::format::{VOLUMES, Volume, Writer};
-use crate::nodes::SILENCE;
+use crate::nodes::{SILENCE, export_request};
 use crate::warnings::{Reason, Warnings};
 
 /// The longest text of a node that is recorded.
@@ -32,6 +33,8 @@ pub struct Saved {
 pub struct Saver<'a, 'b> {
     writer: &'a mut Writer<'b>,
     saved: Saved,
+    /// The volumes that their nodes did not have.
+    absent: Vec<Volume>,
     /// Whether writing the backup has failed, which no node is to blame for.
     is_broken: bool,
 }
@@ -52,16 +55,43 @@ struct Incoming<'a> {
 impl<'a, 'b> Saver<'a, 'b> {
     /// `warnings` are those of the backup so far.
     pub fn new(writer: &'a mut Writer<'b>, warnings: Warnings) -> Self {
-        Self { writer, saved: Saved { volumes: Vec::new(), warnings }, is_broken: false }
+        let saved = Saved { volumes: Vec::new(), warnings };
+        Self { writer, saved, absent: Vec::new(), is_broken: false }
+    }
+
+    /// The volumes that have been added to their end.
+    pub fn saved(&self) -> &[Volume] {
+        &self.saved.volumes
+    }
+
+    /// The volumes that their nodes did not have, as after a move.
+    pub fn absent(&self) -> &[Volume] {
+        &self.absent
+    }
+
+    /// Records that a volume may be inconsistent.
+    pub fn mark_torn(&mut self, volume: &str, why: &str) {
+        self.saved.warnings.add(Some(volume), Reason::Torn, bounded(why));
     }
 
     /// What has been added.
-    pub fn finish(self) -> Saved {
+    pub fn finish(mut self) -> Saved {
+        for volume in std::mem::take(&mut self.absent) {
+            match volume.other_node {
+                Some(_) => self.mark_missing(&volume, "it has no such directory"),
+                None => self.warn(&volume, Reason::Vanished, Path::new("")),
+            }
+        }
         self.saved
     }
 
-    /// Adds volumes of this machine. One that cannot be read fails the backup.
-    pub fn add_local(&mut self, volumes: &[Volume], root: &Path) -> io::Result<()> {
+    /// Adds volumes of this machine. Fails only if the backup cannot be written.
+    pub fn add_local(
+        &mut self,
+        volumes: &[Volume],
+        root: &Path,
+        max_pause_ms: Option<u64>,
+    ) -> io::Result<()> {
         let mut volumes = volumes.to_vec();
         volumes.sort_by(|one, other| one.further_node.cmp(&other.further_node));
 
@@ -69,46 +99,44 @@ impl<'a, 'b> Saver<'a, 'b> {
             // A user may have put other directories there.
             let (provisioned, mut rest): (Vec<_>, Vec<_>) =
                 of_node.iter().cloned().partition(|volume| is_volume_name(&volume.name));
-            match request_archive(&node_paths(&of_node[0], root).state, &provisioned)? {
-                Some(archive) => self.add_from_own_node(&provisioned, archive)?,
-                None => rest = of_node.to_vec(),
+            let socket = export_socket(&of_node[0], root);
+            match is_listening(&socket) {
+                true => self
+                    .add_from_node(&provisioned, |it| request_archive(&socket, it, max_pause_ms))?,
+                false => rest = of_node.to_vec(),
             }
-            rest.iter().try_for_each(|volume| self.add_directly(volume, root))?;
+
+            for volume in &rest {
+                match self.add_directly(volume, root) {
+                    Err(error) if !self.is_broken => self.mark_missing(volume, &error.to_string()),
+                    added => added?,
+                }
+            }
         }
         Ok(())
     }
 
-    fn add_from_own_node(&mut self, volumes: &[Volume], archive: impl Read) -> io::Result<()> {
-        let incoming = self.receive(volumes, Ok(archive))?;
-        incoming
-            .absent
-            .iter()
-            .for_each(|volume| self.warn(volume, Reason::Vanished, Path::new("")));
-        match incoming.failed.first() {
-            Some((volume, why)) => Err(io::Error::other(format!("volume {}: {why}", volume.name))),
-            None => Ok(()),
-        }
-    }
-
-    /// Adds the volumes of a node on another machine. Those that it does not send get a warning.
-    pub fn add_remote(
+    /// Adds the volumes of a running node, which `request` asks for their archive. Fails only if
+    /// the backup cannot be written.
+    pub fn add_from_node<R: Read>(
         &mut self,
         volumes: &[Volume],
-        archive: io::Result<impl Read>,
+        mut request: impl FnMut(&[Volume]) -> io::Result<R>,
     ) -> io::Result<()> {
-        let Incoming { absent, failed, .. } = self.receive(volumes, archive)?;
+        self.absent.retain(|absent| volumes.iter().all(|volume| volume.name != absent.name));
 
-        let absent =
-            absent.into_iter().map(|volume| (volume, "it has no such directory".to_owned()));
-        for (volume, why) in failed.into_iter().chain(absent) {
-            let node = volume.other_node.as_deref().unwrap_or_default();
-            let cause = format!("node {node}: {}", bounded(&why));
-            self.saved.warnings.add(Some(&volume.name), Reason::Unreachable, &cause);
+        let mut wanted = volumes.to_vec();
+        while !wanted.is_empty() {
+            let Incoming { pending, absent, failed, .. } =
+                self.receive(&wanted, request(&wanted))?;
+            self.absent.extend(absent.into_iter().cloned());
+            failed.iter().for_each(|(volume, why)| self.mark_missing(volume, why));
+            wanted = pending.into_iter().cloned().collect();
         }
         Ok(())
     }
 
-    /// Fails only if the backup cannot be written.
+    /// Volumes stay pending only if the archive has broken off within another, which has failed.
     fn receive<'v>(
         &mut self,
         volumes: &'v [Volume],
@@ -136,8 +164,11 @@ impl<'a, 'b> Saver<'a, 'b> {
             Ok(()) => "the connection ended early; see the node's log".to_owned(),
         };
 
-        let unfinished = incoming.current.take().into_iter().chain(incoming.pending.drain(..));
-        incoming.failed.extend(unfinished.map(|volume| (volume, why.clone())));
+        let unfinished = match incoming.current.take() {
+            Some(volume) => vec![volume],
+            None => std::mem::take(&mut incoming.pending),
+        };
+        incoming.failed.extend(unfinished.into_iter().map(|volume| (volume, why.clone())));
         Ok(incoming)
     }
 
@@ -153,7 +184,7 @@ impl<'a, 'b> Saver<'a, 'b> {
                 incoming.current = Some(take(&volume)?);
                 incoming.received = None;
                 if let Some(why) = torn {
-                    self.saved.warnings.add(Some(&volume), Reason::Torn, bounded(&why));
+                    self.mark_torn(&volume, &why);
                 }
             }
             (Note::Warning { reason, path }, Some(volume)) => {
@@ -205,9 +236,13 @@ impl<'a, 'b> Saver<'a, 'b> {
             *path = Path::new(VOLUMES).join(&*path);
         }
 
-        // The size is in the header already, so the entry is completed even if the node fails.
+        self.add_member(&member, data)
+    }
+
+    fn add_member(&mut self, member: &Member, data: &mut dyn Read) -> io::Result<()> {
+        // The size is in the header already, so the entry is completed even if its source fails.
         let mut data = Padded { from: data, left: member.kind.data_size(), error: None };
-        self.writer.add_member(&member, &mut data).inspect_err(|_| self.is_broken = true)?;
+        self.writer.add_member(member, &mut data).inspect_err(|_| self.is_broken = true)?;
         data.error.map_or(Ok(()), Err)
     }
 
@@ -219,8 +254,9 @@ impl<'a, 'b> Saver<'a, 'b> {
 
         let mounts = knarr_kubelet::mounted_volumes(&node_paths(volume, root).pods.join("pods"))?;
         if mounts.iter().any(|volumes| volumes.contains(&volume.name)) {
-            let why = "knarr is not running on its node, or is an earlier release";
-            self.saved.warnings.add(Some(&volume.name), Reason::Torn, why);
+            let why =
+                "knarr is not running on its node: start it, or run `knarr down --stop-containers`";
+            self.mark_torn(&volume.name, why);
         }
 
         let prefix = Path::new(VOLUMES).join(&volume.name);
@@ -230,31 +266,50 @@ impl<'a, 'b> Saver<'a, 'b> {
         Ok(())
     }
 
+    fn mark_missing(&mut self, volume: &Volume, why: &str) {
+        let node = volume.other_node.as_ref().map(|node| format!("node {node}: "));
+        let cause = node.unwrap_or_default() + bounded(why);
+        self.saved.warnings.add(Some(&volume.name), Reason::Unreachable, &cause);
+    }
+
     /// `path` is relative to the volume.
     fn warn(&mut self, volume: &Volume, reason: Reason, path: &Path) {
-        let path: std::path::PathBuf = volume.path.iter().chain(path).collect();
+        let path: PathBuf = volume.path.iter().chain(path).collect();
         self.saved.warnings.add(Some(&volume.name), reason, &path.to_string_lossy());
     }
 }
 
-/// Asks the node of a state directory for an archive; `None` if it does not listen.
-fn request_archive(state: &Path, volumes: &[Volume]) -> io::Result<Option<impl Read + use<>>> {
-    let connected = SocketPath::new(&state.join(EXPORT_SOCKET))
-        .and_then(|socket| UnixStream::connect(socket.as_path()));
-    let mut socket = match connected {
-        Err(error)
-            if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) =>
-        {
-            return Ok(None);
-        }
-        connected => connected?,
-    };
+/// Whether each node of this machine that has volumes is running, and so can take snapshots.
+pub fn are_nodes_running(root: &Path) -> io::Result<bool> {
+    Ok(super::find(root)?.iter().all(|volume| is_listening(&export_socket(volume, root))))
+}
 
-    let volumes = volumes.iter().map(|volume| volume.name.clone()).collect();
-    let request = serde_json::to_string(&Export { volumes, only_size: false })?;
+fn export_socket(volume: &Volume, root: &Path) -> PathBuf {
+    node_paths(volume, root).state.join(EXPORT_SOCKET)
+}
+
+fn connect(socket: &Path) -> io::Result<UnixStream> {
+    UnixStream::connect(SocketPath::new(socket)?.as_path())
+}
+
+/// Any other error recurs in [`request_archive`], and is reported there.
+fn is_listening(socket: &Path) -> bool {
+    let is_stopped = |kind| matches!(kind, ErrorKind::NotFound | ErrorKind::ConnectionRefused);
+    !connect(socket).is_err_and(|error| is_stopped(error.kind()))
+}
+
+/// Asks a node of this machine for an archive.
+fn request_archive(
+    socket: &Path,
+    volumes: &[Volume],
+    max_pause_ms: Option<u64>,
+) -> io::Result<impl Read + use<>> {
+    let request = serde_json::to_string(&export_request(volumes, max_pause_ms))?;
+
+    let mut socket = connect(socket)?;
     socket.set_read_timeout(Some(SILENCE))?;
     socket.write_all(format!("{request}\n").as_bytes())?;
-    Ok(Some(BufReader::with_capacity(128 << 10, socket)))
+    Ok(BufReader::with_capacity(128 << 10, socket))
 }
 
 fn unexpected() -> io::Error {
@@ -296,7 +351,7 @@ struct Direct<'s, 'a, 'b> {
 
 impl Sink for Direct<'_, '_, '_> {
     fn add(&mut self, member: &Member, data: &mut dyn Read) -> io::Result<()> {
-        self.saver.writer.add_member(member, data)
+        self.saver.add_member(member, data)
     }
 
     fn report(&mut self, finding: Finding, path: &Path) -> io::Result<()> {

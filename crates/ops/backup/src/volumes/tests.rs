@@ -16,7 +16,7 @@ use crate::warnings::Warnings;
 fn write_backup(root: &Path, volumes: Vec<Volume>, out: &mut dyn io::Write) -> Warnings {
     let mut writer = Writer::new(out, 0);
     let mut saver = Saver::new(&mut writer, Warnings::default());
-    saver.add_local(&volumes, root).unwrap();
+    saver.add_local(&volumes, root, None).unwrap();
 
     let Saved { volumes, warnings } = saver.finish();
     let mut manifest = Manifest::default();
@@ -213,11 +213,11 @@ fn linked_volume_is_restored_to_its_disk_and_an_incomplete_one_is_skipped() {
     assert_eq!(content.manifest.volumes.len(), 1);
 
     fs::remove_dir_all(&linked).unwrap();
-    let missing = &find(root.path()).unwrap();
-    let mut sink = Vec::new();
-    let mut writer = Writer::new(&mut sink, 0);
-    let saved = Saver::new(&mut writer, Warnings::default()).add_local(missing, root.path());
-    assert!(saved.unwrap_err().to_string().contains("mount its disk"));
+    fs::create_dir(volumes.join("pvc-c")).unwrap();
+    let (without, warnings) = backup(root.path());
+    assert_eq!(Vec::from_iter(warnings.missing_volumes()), ["pvc-a"]);
+    assert!(warnings.paragraphs().collect::<String>().contains("mount its disk"));
+    assert_eq!(format::read(&without[..]).unwrap().manifest.volumes[0].name, "pvc-c");
 
     restore(&file[..], &content, &content.manifest.volumes, root.path()).unwrap();
     assert_eq!(fs::read_to_string(linked.join("data")).unwrap(), "rows");
@@ -257,18 +257,46 @@ fn archive(items: &[Result<Note, &str>], cut: usize) -> Vec<u8> {
     bytes[..bytes.len() - cut].to_vec()
 }
 
-#[test]
-fn node_that_fails_or_lies_costs_only_its_own_volumes() {
-    let begin = |volume: &str| Ok(Note::Begin { volume: volume.into(), torn: None });
-    let whole = |name: &'static str, file| [begin(name), Err(name), Err(file), Ok(Note::End)];
-    let volume = |name: &str| Volume {
+fn begin(volume: &str) -> Result<Note, &'static str> {
+    Ok(Note::Begin { volume: volume.into(), torn: None })
+}
+
+fn whole(name: &'static str, file: &'static str) -> [Result<Note, &'static str>; 4] {
+    [begin(name), Err(name), Err(file), Ok(Note::End)]
+}
+
+/// A volume of another machine, with room for one file of [`archive`].
+fn volume(name: &str) -> Volume {
+    Volume {
         name: name.into(),
         further_node: None,
         other_node: Some("n".into()),
         max_bytes: Some(3000),
         path: "/v".into(),
-    };
+    }
+}
 
+#[test]
+fn oversized_volume_does_not_cost_the_later_ones_of_its_node() {
+    let oversized = [begin("pvc-a"), Err("pvc-a"), Err("pvc-a/1"), Err("pvc-a/2"), Ok(Note::End)];
+    let later = whole("pvc-b", "pvc-b/data");
+    let mut file = Vec::new();
+    let mut writer = Writer::new(&mut file, 0);
+    let mut saver = Saver::new(&mut writer, Warnings::default());
+
+    let node = |wanted: &[Volume]| {
+        let first = if wanted[0].name == "pvc-a" { &oversized[..] } else { &[] };
+        Ok(io::Cursor::new(archive(&[first, &later].concat(), 0)))
+    };
+    saver.add_from_node(&["pvc-a", "pvc-b"].map(volume), node).unwrap();
+
+    let Saved { volumes, warnings } = saver.finish();
+    assert_eq!(Vec::from_iter(warnings.missing_volumes()), ["pvc-a"]);
+    assert_eq!(volumes, [volume("pvc-b")]);
+}
+
+#[test]
+fn node_that_fails_or_lies_costs_only_its_own_volumes() {
     let first = whole("pvc-a", "pvc-a/data");
     for (rest, cut) in [
         (&[begin("pvc-b"), Err("pvc-b"), Err("pvc-b/data")][..], 1000),
@@ -283,10 +311,9 @@ fn node_that_fails_or_lies_costs_only_its_own_volumes() {
         let mut writer = Writer::new(&mut file, 0);
         let mut saver = Saver::new(&mut writer, Warnings::default());
         let sent = archive(&[&first, rest].concat(), cut);
-        saver.add_remote(&["pvc-a", "pvc-b"].map(volume), Ok(&sent[..])).unwrap();
-        saver
-            .add_remote(&[volume("pvc-c")], Ok(&archive(&whole("pvc-c", "pvc-c/data"), 0)[..]))
-            .unwrap();
+        saver.add_from_node(&["pvc-a", "pvc-b"].map(volume), |_| Ok(&sent[..])).unwrap();
+        let sent = archive(&whole("pvc-c", "pvc-c/data"), 0);
+        saver.add_from_node(&[volume("pvc-c")], |_| Ok(&sent[..])).unwrap();
 
         let Saved { volumes, warnings } = saver.finish();
         assert_eq!(Vec::from_iter(warnings.missing_volumes()), ["pvc-b"]);
