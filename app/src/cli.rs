@@ -428,14 +428,19 @@ fn run_agent(flags: AgentFlags) -> Result<(), Fatal> {
     }
 }
 
+async fn run_up(mut flags: UpFlags, shutdown: process::ShutdownSignal) -> Result<(), Fatal> {
+    flags.choose_admission_plugins();
+    up::run(flags, shutdown).await
+}
+
 fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
     match command {
         Command::Up(flags) if flags.server_number.is_some() => {
-            process::run(|shutdown| up::run(flags, shutdown))
+            process::run(|shutdown| run_up(flags, shutdown))
         }
         Command::Up(flags) => {
             let data = Some(flags.server.data_dir.clone());
-            run_node(&flags.node.paths(), data, |shutdown| up::run(flags, shutdown))
+            run_node(&flags.node.paths(), data, |shutdown| run_up(flags, shutdown))
         }
         Command::Server(flags) => {
             let directories = Directories { data: Some(flags.data_dir.clone()), node: None };

@@ -72,6 +72,7 @@ mod local_images;
 mod manifests;
 mod members;
 mod metrics;
+mod namespace_restriction;
 mod nat;
 mod node_resources;
 mod node_server;

@@ -96,7 +96,10 @@ impl CommandLines for Parser {
             Fatal(format!("invalid command line to check: {cause}"))
         })?;
         match cli.command {
-            Command::Up(flags) => Ok(Role::Up(flags)),
+            Command::Up(mut flags) => {
+                flags.choose_admission_plugins();
+                Ok(Role::Up(flags))
+            }
             Command::Server(flags) => Ok(Role::Server(flags)),
             Command::Agent(flags) => Ok(Role::Agent(flags)),
             _ => Err(Fatal("only `up`, `server` and `agent` can be checked".to_owned())),

@@ -33,7 +33,8 @@ pub(crate) struct ApiServerFlags {
 }
 
 /// Runs the store, the API server, and the controllers that are part of upstream's API server.
-pub(crate) async fn run(flags: ApiServerFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+pub(crate) async fn run(mut flags: ApiServerFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    flags.server.keep_upstream_admission();
     let mut tasks = flags.server.host_tasks(None)?;
     // The machine's manifests are not for a cluster that knarr did not create.
     if flags.existing.is_set() && !flags.server.add_ons.names_manifests() {

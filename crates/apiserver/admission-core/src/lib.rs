@@ -24,6 +24,7 @@ mod limit_pod_hard_anti_affinity_topology;
 mod limit_ranger;
 mod mutating_admission_policy;
 mod namespace_lifecycle;
+pub mod namespace_restriction;
 pub mod node_restriction;
 mod node_taint;
 mod plugins;

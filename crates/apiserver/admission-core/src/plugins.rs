@@ -13,9 +13,10 @@ use knarr_json_core::Value;
 use crate::{
     always_pull_images, certificates, claim_resize, default_class, default_toleration_seconds,
     deny_service_external_ips, extended_resource_toleration, external_ip_ranger,
-    limit_pod_hard_anti_affinity_topology, limit_ranger, namespace_lifecycle, node_restriction,
-    node_taint, pod_resize, pod_security, pod_topology_labels, priority, runtime_class,
-    service_account, storage_object_in_use_protection,
+    limit_pod_hard_anti_affinity_topology, limit_ranger, namespace_lifecycle,
+    namespace_restriction, node_restriction, node_taint, pod_resize, pod_security,
+    pod_topology_labels, priority, runtime_class, service_account,
+    storage_object_in_use_protection,
 };
 
 pub(crate) type Admit = fn(&Context, &Attributes<'_>, &mut Value) -> Result<(), Status>;
@@ -64,6 +65,7 @@ const PLUGINS: &[Plugin] = &[
     ("ExternalIPRanger", On, None, Some(external_ip_ranger::validate)),
     ("PodTopologyLabels", On, Some(pod_topology_labels::admit), None),
     ("PodResizeValidator", On, None, Some(pod_resize::validate)),
+    (namespace_restriction::NAME, On, None, Some(namespace_restriction::validate)),
 ];
 
 /// The plugins that run after [`PLUGINS`] and cannot be disabled.

@@ -44,6 +44,8 @@ pub struct Config {
     pub plugins: Plugins,
     /// The defaults and exemptions of Pod Security admission.
     pub pod_security: PodSecurity,
+    /// Whether admission takes the store as migrated, for a copy that lacks `kube-system`.
+    pub assumes_migrations: bool,
     /// Authentication and authorization settings.
     pub access: Access,
 }
@@ -80,6 +82,7 @@ impl Config {
             external_ips: ExternalIps::default(),
             plugins: Plugins::default(),
             pod_security: PodSecurity::default(),
+            assumes_migrations: false,
             access: Access::default(),
         }
     }

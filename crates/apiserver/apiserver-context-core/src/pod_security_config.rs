@@ -24,6 +24,8 @@ const API_VERSIONS: [&str; 3] = [
 pub struct PodSecurity {
     /// The policy of namespaces without labels.
     pub defaults: Policy,
+    /// Whether `defaults.enforce` is set, even to `privileged`.
+    pub has_default_level: bool,
     /// Users whose requests are not checked.
     pub exempt_usernames: Vec<String>,
     /// Namespaces that are not checked.
@@ -77,6 +79,7 @@ impl PodSecurity {
             ));
         }
 
+        let has_default_level = !defaults.enforce.is_empty();
         let mut causes = Vec::new();
         let mut mode = |name: &str, level: &str, version: &str| LevelVersion {
             level: read(&mut causes, name, level, Level::parse),
@@ -107,6 +110,7 @@ impl PodSecurity {
 
         Ok(Self {
             defaults,
+            has_default_level,
             exempt_usernames: exemptions.usernames,
             exempt_namespaces: exemptions.namespaces,
             exempt_runtime_classes: exemptions.runtime_classes,
@@ -122,6 +126,9 @@ impl PodSecurity {
             let (level, version) = text.split_once(':').unwrap_or_default();
             defaults[mode] = level.into();
             defaults[&*format!("{mode}-version")] = version.into();
+        }
+        if !self.has_default_level {
+            defaults["enforce"] = "".into();
         }
 
         json!({"apiVersion": API_VERSIONS[0], "kind": KIND, "defaults": defaults,
@@ -184,6 +191,16 @@ mod tests {
             [enforce.to_string(), warn.to_string()],
             ["baseline:v1.30", "privileged:latest"]
         );
+    }
+
+    #[test]
+    fn explicit_privileged_default_differs_from_none_after_a_round_trip() {
+        for (defaults, is_explicit) in
+            [(json!({}), false), (json!({"enforce": "privileged"}), true)]
+        {
+            let published = with("defaults", defaults).unwrap().to_configuration();
+            assert_eq!(PodSecurity::read(&published).unwrap().has_default_level, is_explicit);
+        }
     }
 
     #[test]

@@ -65,7 +65,7 @@ pub use discovery::{OPENAPI_V2_PROTOBUF, openapi_document};
 pub use driver::{Call, Step};
 pub use flow::{FlowUpkeep, flow_upkeep};
 pub use knarr_admission_core::node_restriction::is_label_for_others;
-pub use knarr_admission_core::{choose_plugins, toggled_plugins};
+pub use knarr_admission_core::{choose_plugins, namespace_restriction, toggled_plugins};
 pub use knarr_api_core::{EventType, Method};
 pub use knarr_apiserver_context_core::authz_webhook::{Question, Verdict, Verdicts};
 pub use knarr_apiserver_context_core::changes::{ChangeBatch, ChangeQuery, is_of_namespace};

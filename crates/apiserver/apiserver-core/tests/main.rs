@@ -12,6 +12,7 @@ mod field_index;
 mod golden;
 mod growth;
 mod namespace_history;
+mod namespace_restriction;
 mod operations;
 mod operators;
 mod paging;

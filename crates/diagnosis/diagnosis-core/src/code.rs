@@ -177,6 +177,7 @@ codes! {
         MountHidesFile "A mount hides files of the image",
         MountIsDirectory "A mount is a directory in place of a file",
         NameNotResolved "A name does not resolve",
+        NamespaceRestriction "A request reaches beyond its namespace",
         NoEndpoints "A Service has no endpoints",
         NoMatchingVolume "No volume matches a claim",
         NoNodes "The cluster has no nodes",

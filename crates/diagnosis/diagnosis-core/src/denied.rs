@@ -20,7 +20,7 @@ type Refusal = fn(&str, &Snapshot) -> Option<Finding>;
 
 const FAILS_CLOSED: &str = "could not be called and fails closed";
 
-const AUTHORIZATION: [Refusal; 2] = [escalation, authorization];
+const AUTHORIZATION: [Refusal; 3] = [escalation, namespace_restriction, authorization];
 const ADMISSION: [Refusal; 7] =
     [conversion, quota, unspecified, pod_security, webhook, policy, limit_range];
 
@@ -58,6 +58,16 @@ fn escalation(message: &str, _: &Snapshot) -> Option<Finding> {
     Some(finding.because(missing).remedy(
         "ask a user who has these permissions, or get the verb `escalate` or `bind` on roles",
     ))
+}
+
+fn namespace_restriction(message: &str, _: &Snapshot) -> Option<Finding> {
+    let detail = between(message, "violates NamespaceRestriction: ", ": this reaches beyond")?;
+    let (_, remedy) = message.split_once("the same in kube-system; ")?;
+
+    let summary = "the request reaches beyond its namespace, and its author may not do the same in \
+                   kube-system";
+    let finding = Finding::new(Code::NamespaceRestriction, summary);
+    Some(finding.because([Finding::detail(detail)]).remedy(remedy.lines().next()?))
 }
 
 /// `a=1,b=2`.

@@ -105,6 +105,7 @@ pub struct Loader {
     /// The bound on the size of all objects, as JSON.
     pub max_bytes: usize,
     settings: Option<Settings>,
+    is_knarr: bool,
     features: Features,
     catalog: Catalog,
     schema: Schema,
@@ -152,6 +153,7 @@ impl Loader {
         Ok(Self {
             max_bytes: MAX_COPY_BYTES,
             settings,
+            is_knarr: text(version, "/gitVersion").contains("knarr"),
             features,
             catalog: Catalog::enabled(features),
             schema: Schema::enabled(features),
@@ -332,6 +334,9 @@ impl Loader {
         let ranges = ranges.chain(self.service_cidrs.is_empty().then_some(SERVICE_CIDR));
         let mut config = Config::new("127.0.0.1", ranges.flat_map(str::parse).collect());
         config.features = self.features;
+        // A caller who may not read the record of migrations is the one whom admission restricts.
+        config.assumes_migrations =
+            self.is_knarr && !self.coverage.has("namespaces", "kube-system");
 
         let is_blind = |(_, resource): &(&str, &str)| self.coverage.has_none_of(resource);
         let disabled = PLUGINS.into_iter().filter(is_blind).map(|(plugin, _)| plugin.into());

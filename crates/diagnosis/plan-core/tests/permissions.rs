@@ -37,6 +37,23 @@ fn write_without_permission_is_refused() {
 }
 
 #[test]
+fn tenant_is_refused_a_host_path_until_the_namespace_allows_it() {
+    let mut world = world("edit");
+    let steps = "patch deployments/web {spec: {template: {spec: {volumes: \
+                 [{name: host, hostPath: {path: /srv}}]}}}}";
+    let report = world.plan_as("jane", steps).unwrap();
+    assert_eq!(summary(&report), ["Refused will deployment/web"], "{report}");
+    assert!(report.to_string().contains("NamespaceRestriction"), "{report}");
+
+    world.write(
+        "merge /api/v1/namespaces/shop {metadata: {labels: \
+         {pod-security.kubernetes.io/enforce: privileged}}}",
+    );
+    let report = world.plan_as("jane", steps).unwrap();
+    assert!(!report.to_string().contains("NamespaceRestriction"), "{report}");
+}
+
+#[test]
 fn unreadable_objects_are_not_taken_for_absent() {
     let mut world = world("view");
     let error = world.plan_as("jane", "delete secrets/login").unwrap_err().to_string();

@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_apiserver_core::{Level, LevelVersion, Policy};
+use knarr_apiserver_core::{Level, LevelVersion, Policy, namespace_restriction};
 use knarr_views_core::Namespace;
 
 use crate::Status::{Fail, Manual, Pass};
@@ -22,6 +22,14 @@ const RAISE: &str = "Set `defaults.enforce` in the file of --admission-control-c
                      label pod-security.kubernetes.io/enforce on each namespace.";
 
 pub(crate) const CHECKS: &[Check] = &[
+    Check {
+        id: "namespace-restriction",
+        controls: "",
+        title: "The users of a namespace cannot reach beyond it",
+        remedy: "Remove each label and annotation that the namespace's users do not need, and keep \
+                 the admission plugin NamespaceRestriction enabled.",
+        test: Test::Cluster(restriction),
+    },
     Check {
         id: "pod-security-default",
         controls: "5.2.1",
@@ -128,6 +136,29 @@ pub(crate) fn review(found: Vec<String>, some: &str, none: &str) -> Outcome {
 
 fn meets(enforced: LevelVersion, level: Level) -> bool {
     enforced.level >= level && enforced.version.0.is_none_or(|minor| minor >= STABLE_POD_SECURITY)
+}
+
+/// Lists the settings that open a namespace, among them those that an upgrade has recorded.
+fn restriction(cluster: &Cluster, server: &Server) -> Readable<Outcome> {
+    if !server.has_plugin(namespace_restriction::NAME)? {
+        return Ok(Fail.because("The admission plugin NamespaceRestriction is disabled."));
+    }
+    let (system, others): (Vec<_>, Vec<_>) =
+        cluster.objects("namespaces")?.iter().partition(|it| name(it) == SYSTEM);
+    if !system.into_iter().any(namespace_restriction::is_migrated) {
+        return Ok(Fail.because("The restriction starts once all servers are upgraded."));
+    }
+
+    let config = server.pod_security.as_ref()?;
+    let mut found = Vec::new();
+    if config.has_default_level && config.defaults.enforce.level == Level::Privileged {
+        found.push("namespaces without a label: defaults.enforce is privileged".into());
+    }
+    for object in others {
+        let settings = namespace_restriction::settings(object).into_iter();
+        found.extend(settings.map(|setting| format!("{}: {setting}", name(object))));
+    }
+    Ok(review(found, "These settings allow it:", "No namespace has a setting that allows it."))
 }
 
 fn pod_security_default(server: &Server) -> Readable<Outcome> {

@@ -158,7 +158,20 @@ fn weak_pod_security_default_fails_and_a_label_or_exemption_needs_a_review() {
     with(strict, json!({"usernames": ["ann"]}), "pod-security-default=manual");
 
     let labels = json!({"pod-security.kubernetes.io/enforce": "privileged"});
-    changes(|it| add(it, "namespaces", json!({"metadata": {"name": "a", "labels": labels}})), both);
+    let namespace = json!({"metadata": {"name": "a", "labels": labels}});
+    changes(|it| add(it, "namespaces", namespace), &format!("namespace-restriction=manual {both}"));
+}
+
+#[test]
+fn grants_are_listed_and_a_restriction_that_is_not_in_force_fails() {
+    let annotations = json!({"network.knarr.io/allowed-wildcard-hosts": "*.a.test, *.b.test"});
+    let namespace = json!({"metadata": {"name": "a", "annotations": annotations}});
+    let listed = changes(|it| add(it, "namespaces", namespace), "namespace-restriction=manual");
+    assert_eq!(listed, ["a: network.knarr.io/allowed-wildcard-hosts=*.a.test,*.b.test"]);
+
+    let fails = "namespace-restriction=fail";
+    changes(|it| server(it).disabled_plugins.push("NamespaceRestriction".into()), fails);
+    changes(|it| objects(it, "namespaces")[1]["metadata"]["annotations"] = json!({}), fails);
 }
 
 #[test]

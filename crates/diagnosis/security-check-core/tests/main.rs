@@ -85,8 +85,11 @@ fn hardened() -> Facts {
         let plural = object["kind"].as_str().unwrap().to_lowercase() + "s";
         add(&mut facts, &plural, object);
     }
-    for name in ["default", "kube-system"] {
-        add(&mut facts, "namespaces", json!({"metadata": {"name": name}}));
+    let migrated = json!({"knarr.io/migrations": "record-host-access"});
+    for metadata in
+        [json!({"name": "default"}), json!({"name": "kube-system", "annotations": migrated})]
+    {
+        add(&mut facts, "namespaces", json!({"metadata": metadata}));
     }
     facts
 }

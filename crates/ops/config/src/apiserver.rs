@@ -45,6 +45,16 @@ pub struct ApiServerLoader {
     features: Features,
 }
 
+impl ServerFlags {
+    /// Disables NamespaceRestriction, which upstream lacks, unless it is enabled by name.
+    pub fn keep_upstream_admission(&mut self) {
+        let name = knarr_apiserver_core::namespace_restriction::NAME.to_owned();
+        if !self.enable_admission_plugins.contains(&name) {
+            self.disable_admission_plugins.push(name);
+        }
+    }
+}
+
 impl ApiServerLoader {
     pub(super) fn new(flags: &ServerFlags, existing: ExistingPkiFlags) -> Self {
         let mut access = flags.access.clone();
@@ -141,6 +151,7 @@ impl ApiServerLoader {
             },
             plugins: self.plugins.clone().map_err(Fatal)?,
             pod_security: admission::pod_security(self.admission_file.as_deref())?,
+            assumes_migrations: false,
             access,
         };
 

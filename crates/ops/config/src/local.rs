@@ -120,6 +120,13 @@ pub struct UpFlags {
 }
 
 impl UpFlags {
+    /// A cluster of `kind` and a rootless one stand in for upstream's, and have one user.
+    pub fn choose_admission_plugins(&mut self) {
+        if self.kind_control_planes.is_some() || knarr_process::selection::is_rootless() {
+            self.server.keep_upstream_admission();
+        }
+    }
+
     /// The name of the `number`th node, counted from 1, given that of the first.
     pub fn child_node_name(&self, first: &str, number: u16) -> String {
         let cluster = self.server.name.as_deref().and_then(|it| it.strip_prefix(as_kind::PREFIX));

@@ -19,7 +19,7 @@ use knarr_views_core::{
 
 /// A failed check: a short reason and the details.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Violation {
+pub(crate) struct Violation {
     pub(super) reason: String,
     pub(super) detail: String,
 }
@@ -103,7 +103,7 @@ const CHECKS: &[Check] = &[
 ];
 
 /// All violations of a policy in a Pod. `latest`, and any later policy version, mean the cluster's.
-pub(super) fn evaluate(
+pub(crate) fn evaluate(
     policy: LevelVersion,
     cluster: KubernetesVersion,
     pod: Pod<'_>,

@@ -20,7 +20,8 @@ use knarr_apiserver_context_core::{Attributes, Context, Operation};
 use knarr_json_core::Value;
 use knarr_views_core::{Container, EphemeralContainer, Namespace, Pod, PodSpec};
 
-use checks::{Violation, evaluate};
+use checks::Violation;
+pub(crate) use checks::evaluate;
 
 mod checks;
 
@@ -144,13 +145,13 @@ fn has_exempt_class(ctx: &Context, pod: Pod<'_>) -> bool {
 }
 
 /// `host namespaces (hostPID=true), privileged (container "a" must …)`
-fn details(violations: &[Violation]) -> String {
+pub(crate) fn details(violations: &[Violation]) -> String {
     let each = violations.iter().map(|Violation { reason, detail }| format!("{reason} ({detail})"));
     each.collect::<Vec<_>>().join(", ")
 }
 
 /// Whether an update needs a new check: it changes containers or images.
-fn is_significant(pod: Pod<'_>, old: Pod<'_>) -> bool {
+pub(crate) fn is_significant(pod: Pod<'_>, old: Pod<'_>) -> bool {
     images(pod.spec()) != images(old.spec())
 }
 
