@@ -30,6 +30,7 @@ fn role_edit_does_not_reach_beyond_its_namespace() {
         for command in [
             privileged,
             &format!("run first --image=busybox:1 --overrides={critical}"),
+            "create service loadbalancer tls --tcp 443",
             "create ingress all --rule *.example.test/*=web:80",
         ] {
             tenant.may_not(command, REFUSED);

@@ -69,6 +69,36 @@ fn services_and_gateways_cannot_take_a_reserved_port() {
     });
 }
 
+#[test]
+fn pods_and_services_do_not_take_the_port_of_a_host_process() {
+    alone(|machine| {
+        let process = TcpListener::bind(("0.0.0.0", 2390)).unwrap();
+        let _up = machine.up();
+        machine.import("nginx");
+        let pod_and_service = CLAIMANTS.rsplit_once("---").unwrap().0;
+        machine.apply(pod_and_service);
+
+        until_event(machine, "FailedCreatePodSandBox");
+        until_event(machine, "SyncLoadBalancerFailed");
+        for object in ["pod/web", "service/web"] {
+            let report = machine.knarr(&format!("why {object} @kubeconfig")).out;
+            assert!(report.contains("TCP/2390 is in use"), "{report}");
+        }
+
+        // knarr's own sockets, such as those of its DNS server, keep no further port from Services.
+        let annotation = ".metadata.annotations.network\\.knarr\\.io/listening-ports";
+        let ports = machine.value("node/node-1", annotation);
+        assert_eq!(ports, "TCP/2390,TCP/10250");
+
+        drop(process);
+        machine.wait("pod/web", "condition=Ready");
+        machine.wait(
+            "service/web",
+            &format!("jsonpath={{.status.loadBalancer.ingress[0].ip}}={NODE}"),
+        );
+    });
+}
+
 pub const NO_SERVICES: &str = r#"
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration

@@ -23,6 +23,10 @@ pub const NAME: &str = "reserved-ports";
 /// The reason of Events about an object that requests a reserved port.
 pub const REASON: &str = "ReservedPort";
 
+/// The annotation of a Node with the ports on which processes listen at its addresses, as
+/// `TCP/22,UDP/53`.
+pub const LISTENING_PORTS: &str = "network.knarr.io/listening-ports";
+
 /// VXLAN-GPE between nodes, UDP.
 pub const VXLAN: u16 = 4790;
 /// WireGuard between nodes, UDP.

@@ -100,7 +100,11 @@ fn ranges(ctx: &Context, group: &str, resource: &str, pointer: &str) -> Vec<Addr
     parsed
 }
 
-fn list(ctx: &Context, group: &str, resource: &str) -> impl Iterator<Item = Value> + use<> {
+pub(crate) fn list(
+    ctx: &Context,
+    group: &str,
+    resource: &str,
+) -> impl Iterator<Item = Value> + use<> {
     let kind = ctx.catalog().preferred(GroupResource { group, resource });
     let stored = kind.map(|kind| ctx.snapshot.prefix(&kind.prefix()));
     stored.into_iter().flatten().filter_map(|kv| tree(&kv.value).ok())

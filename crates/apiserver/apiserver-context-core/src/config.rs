@@ -34,6 +34,8 @@ pub struct Config {
     pub service_cidrs: Vec<Cidr>,
     /// The node port range.
     pub node_ports: RangeInclusive<u16>,
+    /// The gateway's HTTP and HTTPS ports on the nodes; empty without a gateway.
+    pub gateway_ports: Vec<u16>,
     /// Restrictions on the `externalIPs` of Services.
     pub external_ips: ExternalIps,
     /// The optional features. [`Views`] must have the same.
@@ -77,6 +79,7 @@ impl Config {
             advertise: advertise.into(),
             service_cidrs,
             node_ports: 30_000..=32_767,
+            gateway_ports: [80, 443].into(),
             features: Features::default(),
             verify_signature: |_| false,
             external_ips: ExternalIps::default(),

@@ -304,6 +304,46 @@ fn wildcard_host_needs_a_grant_for_its_domain() {
     assert_refused(expose(&aliased), "wildcard host (*.b.test)");
 }
 
+fn load_balancer(port: u16) -> Value {
+    json!({"metadata": {"name": "s"}, "spec": {"type": "LoadBalancer", "ports": [{"port": port}]}})
+}
+
+#[test]
+fn gateway_port_on_the_nodes_needs_a_grant() {
+    let mut cluster = migrated_cluster();
+    let https = load_balancer(443);
+    let detail = "the gateway's port on the nodes (443)";
+    assert_refused(try_create(&mut cluster, TENANT, SERVICES, &https), detail);
+    assert_allowed(try_create(&mut cluster, ADMIN, SERVICES, &https));
+    assert_allowed(try_create(&mut cluster, TENANT, SERVICES, &load_balancer(8443)));
+
+    // A Service with an address of its own may have any port, while the pool selects it.
+    cluster.create(&json!({"apiVersion": "network.knarr.io/v1", "kind": "IPPool",
+        "metadata": {"name": "lan"},
+        "spec": {"addresses": ["192.0.2.0/28"], "serviceSelector": {"matchLabels": {"a": "b"}}}}));
+    let mut selected = https.clone();
+    selected["metadata"]["labels"] = json!({"a": "b"});
+    assert_allowed(create(&mut cluster, TENANT, SERVICES, &selected));
+    let path = format!("{SERVICES}/s");
+    assert_refused(patch(&mut cluster, TENANT, &path, &label("a", None)), detail);
+
+    let grant = annotation("network.knarr.io/allowed-gateway-ports", "80,443");
+    assert_allowed(patch(&mut cluster, ADMIN, NAMESPACE, &grant));
+    assert_allowed(patch(&mut cluster, TENANT, &path, &label("a", None)));
+}
+
+#[test]
+fn administrator_is_warned_of_a_host_port_of_the_gateway() {
+    let mut pod = plain_pod();
+    pod["spec"]["containers"][0]["ports"] = json!([{"containerPort": 8080, "hostPort": 80}]);
+    let mut sent = ScriptRequest::new(Method::Post, PODS);
+    sent.body = pod.to_string();
+
+    let response = migrated_cluster().respond(&sent);
+    assert_eq!(response.code, 201);
+    assert!(response.warnings[0].starts_with("hostPort 80 is the gateway's"));
+}
+
 #[test]
 fn owner_of_a_namespace_may_tighten_its_settings_but_not_loosen_them() {
     let mut cluster = migrated_cluster();
@@ -368,9 +408,11 @@ fn migration_records_what_existing_objects_need() {
         ("ingresses", "web", ingress("*.eu.a.test")),
         ("gateways", "web", json!({"spec": {"listeners": [{"hostname": "*.b.test"}]}})),
         ("httproutes", "web", json!({"spec": {"hostnames": ["*.c.test"]}})),
+        ("services", "web", load_balancer(80)),
     ];
     let web = json!({"metadata": {"annotations": {
         "network.knarr.io/allowed-external-ips": "192.0.2.1",
+        "network.knarr.io/allowed-gateway-ports": "80",
         "network.knarr.io/allowed-wildcard-hosts": "*.a.test,*.b.test,*.c.test",
         "scheduling.knarr.io/allowed-priority-classes": "system-node-critical"}}});
     let agent = label(ENFORCE, Some("privileged"));

@@ -7,6 +7,7 @@
 
 mod contention;
 mod gateway;
+mod host_listeners;
 mod pool_status;
 mod pools;
 mod reserved;
@@ -74,8 +75,11 @@ pub fn controller() -> Controller {
                 LACKING,
                 reserved::BY_EXTERNAL_PORT,
             ]),
-            Watch::new(NODES, Wake::With(balanced))
-                .with_indexes(&[NODE_ADDRESS, reserved::BY_KUBELET_PORT]),
+            Watch::new(NODES, Wake::With(balanced)).with_indexes(&[
+                NODE_ADDRESS,
+                reserved::BY_KUBELET_PORT,
+                host_listeners::BY_LISTENER,
+            ]),
             Watch::new(ENDPOINT_SLICES, Wake::With(service_of)).with_indexes(&[BY_SERVICE]),
             // Watches all custom kinds, because this CRD may not be installed.
             Watch::new(CUSTOM_KINDS, Wake::With(keys_of_pool)),
@@ -163,20 +167,27 @@ fn keys_of_namespace(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     services.map(key).chain([assignment()]).collect()
 }
 
-/// The key of a slice's Service, if the nodes of its endpoints matter.
+/// The key of a slice's Service, if the nodes of its endpoints matter: see also [`host_listeners`].
 fn service_of(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let slice = delta.latest();
     let Some(name) = slice.meta.labels.get("kubernetes.io/service-name") else { return Vec::new() };
     let key = ObjectKey::new(&*slice.key.namespace, &**name);
-    let service =
-        cache.get(SERVICES, &key).filter(|service| Service::of(service).balances_locally());
+    let is_affected = |service: &&CachedObject| {
+        let service = Service::of(service);
+        let has_listener = |port| cache.count(NODES, &host_listeners::BY_LISTENER, port) > 0;
+        service.balances_locally()
+            || service.balanced_ports.iter().any(|port| has_listener(&**port))
+    };
+    let service = cache.get(SERVICES, &key).filter(is_affected);
     service.map(|service| Key::new(SERVICES, service.key.clone())).into_iter().collect()
 }
 
-/// The keys of all Services that use the nodes' addresses, when a node's addresses change.
+/// The keys of all Services that use the nodes' addresses, when a node's addresses or ports change.
 fn balanced(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let inputs =
-        |node| (&Node::of(node).entry_addresses, Node::of(node).kubelet_port, is_entry(node));
+    let inputs = |cached_node| {
+        let node = Node::of(cached_node);
+        (&node.entry_addresses, node.kubelet_port, &node.listening_ports, is_entry(cached_node))
+    };
     if delta.old.map(inputs) == delta.new.map(inputs) {
         return Vec::new();
     }
@@ -208,7 +219,8 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
     let Some(service) = cache.get(SERVICES, &key.object) else { return Plan::none() };
     let plan = contention::back_off(cache, balance(cache, service), ctx);
-    reserved::events(cache, service).into_iter().fold(plan, Plan::with_event)
+    let warnings = reserved::events(cache, service).into_iter();
+    warnings.chain(host_listeners::warning(cache, service)).fold(plan, Plan::with_event)
 }
 
 /// Assigns or removes a Service's load balancer addresses.
@@ -351,7 +363,7 @@ fn refusal(cache: &InformerCache, service: &CachedObject) -> Option<String> {
             }
         }
     }
-    None
+    host_listeners::refusal(cache, service)
 }
 
 fn uses_node_addresses(cache: &InformerCache, service: &CachedObject) -> bool {

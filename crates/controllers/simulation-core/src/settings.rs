@@ -34,6 +34,7 @@ pub struct Settings {
     /// A `PodSecurityConfiguration`.
     pod_security: Option<Value>,
     node_ports: Option<RangeInclusive<u16>>,
+    gateway_ports: Option<Vec<u16>>,
     external_ip_ranges: Vec<String>,
     pod_ranges: Vec<String>,
     virtual_ip: Option<IpAddr>,
@@ -62,6 +63,7 @@ impl Settings {
             disabled_admission_plugins: disabled,
             pod_security: Some(server.pod_security.to_configuration()),
             node_ports: Some(server.node_ports.clone()),
+            gateway_ports: Some(server.gateway_ports.clone()),
             external_ip_ranges: texts(&server.external_ips.allowed),
             pod_ranges: texts(&server.external_ips.cluster_cidrs),
             virtual_ip: server.external_ips.virtual_ip,
@@ -114,6 +116,9 @@ impl Settings {
         }
         if let Some(ports) = &self.node_ports {
             config.node_ports = ports.clone();
+        }
+        if let Some(ports) = &self.gateway_ports {
+            config.gateway_ports.clone_from(ports);
         }
         config.disabled.extend(self.is_local_storage_disabled.then_some(AddOn::LocalStorage));
         Ok(())

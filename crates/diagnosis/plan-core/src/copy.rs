@@ -341,6 +341,10 @@ impl Loader {
         let is_blind = |(_, resource): &(&str, &str)| self.coverage.has_none_of(resource);
         let disabled = PLUGINS.into_iter().filter(is_blind).map(|(plugin, _)| plugin.into());
         settings.configure_server(&mut config, &Vec::from_iter(disabled)).map_err(unsupported)?;
+        // An unread IPPool may keep a Service off the gateway's ports.
+        if self.coverage.has_none_of("ippools.network.knarr.io") {
+            config.gateway_ports.clear();
+        }
 
         // The webhook stands for the real cluster: it is asked what the copied roles do not allow.
         let webhook = json!({"timeout": "30s", "subjectAccessReviewVersion": "v1",

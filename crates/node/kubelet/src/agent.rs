@@ -92,6 +92,10 @@ pub struct NodeConfig {
     pub mounts: Vec<crate::NodeMount>,
     /// Whether host ports are only on the node's addresses, and not on all of the machine's.
     pub is_private: bool,
+    /// Whether the ports on which the host's processes listen are kept from Pods and Services.
+    pub guards_host_ports: bool,
+    /// The host's ports of `--publish`.
+    pub published_ports: Vec<u16>,
     /// The effective configuration, as upstream's KubeletConfiguration.
     pub configuration: Value,
     /// Image pull and garbage collection settings.

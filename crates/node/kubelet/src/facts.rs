@@ -33,6 +33,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::containers::preserve_files;
+pub(crate) use self::listeners::own_namespace;
 pub(crate) use self::secrets::annotation;
 use crate::agent::{Node, blocking};
 use crate::pod_status::{self, PodStatus};

@@ -27,6 +27,7 @@ mod eviction;
 mod facts;
 mod files;
 mod health;
+mod host_ports;
 mod image_archives;
 mod image_gc;
 mod image_peers;

@@ -22,6 +22,7 @@ use knarr_kubelet_core::node_resources::{PIDS, ResourceList};
 use knarr_kubelet_core::registration::unapplied_labels;
 use knarr_kubelet_core::{PodEvent, field_path};
 use knarr_mount::UserNamespace;
+use knarr_network_api_core::reserved_ports::LISTENING_PORTS;
 use knarr_node_identity::{claim_name, is_name_taken};
 use knarr_pod_api_core::volume_transfers::SITE_LABEL;
 use knarr_reconcile_core::{Change, Event, EventKind, EventSource};
@@ -33,7 +34,7 @@ use tracing::warn;
 
 use crate::agent::Node;
 use crate::logs::watch_folder;
-use crate::{LEASES, NODES, csi, local_volumes, now, stamp};
+use crate::{LEASES, NODES, csi, host_ports, local_volumes, now, stamp};
 
 const LEASE_SECONDS: u64 = 40;
 /// The interval of status checks. It is a quarter of the lease, at which upstream renews that.
@@ -289,6 +290,10 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
     let config = &node.config;
     let mut annotations = local_volumes::annotations(config);
     annotations[PROVIDED_NODE_IP] = config.cloud.provided_node_ip().into();
+    match host_ports::annotation(node).await {
+        Ok(ports) => annotations[LISTENING_PORTS] = (!ports.is_empty()).then_some(ports).into(),
+        Err(error) => warn!(%error, "failed to read the node's sockets"),
+    }
     // Conditions merge by type, so that those of other components stay; addresses are replaced.
     if let Some(mut addresses) = config.cloud.addresses(&live, &config.name, config.addresses()) {
         addresses.push(json!({"$patch": "replace"}));
@@ -419,7 +424,7 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
         warn!(%error, "failed to watch images; reporting them periodically");
     }
 
-    let mut reported_reason = None;
+    let mut reported = (None, None);
     let mut pressure = node.pressure.subscribe();
     let mut shuts_down = node.shuts_down.subscribe();
     let mut disk_failure = node.disk_failure.subscribe();
@@ -440,13 +445,15 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
         let must_recheck = is_cached_not_ready.load(Ordering::Relaxed)
             || previously_renewed_at.elapsed() > interval + LATE_RENEWAL;
         let reason = not_ready_reason(node, &node.runtime.status().await);
-        let is_due = reason != reported_reason || beat % REPORT_EVERY == 0;
+        // A failure is logged with the update that it causes.
+        let current = (reason, host_ports::annotation(node).await.ok());
+        let is_due = current != reported || beat % REPORT_EVERY == 0;
         if is_due || (must_recheck && fetch_is_not_ready(node).await) {
-            if let Some(why) = &reason {
+            if let (Some(why), _) = &current {
                 warn!(why, "node is not ready");
             }
             try_update_node_status(node).await;
-            reported_reason = reason;
+            reported = current;
         }
 
         // Until the next heartbeat, report each change at once.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::SignedDuration;
+use knarr_api_core::node_key::NodeKey;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_apiserver::{Credentials, Server, ServerConfig};
 use knarr_apiserver_core::{Config, User};
@@ -131,6 +132,8 @@ impl Fixture {
             system_logs_dir: dir.path().join("log"),
             mounts: Vec::new(),
             is_private: false,
+            guards_host_ports: false,
+            published_ports: Vec::new(),
             configuration: Value::Null,
             images: ImageConfig { archives_dir: dir.path().join("archives"), ..Default::default() },
             sysctls: Default::default(),
@@ -165,10 +168,7 @@ impl Fixture {
             healthz_port: 0,
             ca: tokio::sync::watch::channel(authority.certificate().to_owned()).1,
             certificates: certificates(&authority),
-            node_key: Some(knarr_api_core::node_key::NodeKey {
-                public_key: "key".to_owned(),
-                is_certified: true,
-            }),
+            node_key: Some(NodeKey { public_key: "key".to_owned(), is_certified: true }),
             cloud: Default::default(),
             standalone: None,
             is_offline: false,

@@ -10,6 +10,7 @@ pub mod binfmt;
 pub mod candidates;
 mod executable;
 pub mod files;
+pub mod host_ports;
 mod log_paths;
 pub mod peers;
 pub mod redaction;

@@ -481,6 +481,8 @@ impl NodeBootstrap {
         config.stop_pods = Some(self.stop_pods.subscribe());
         config.log_tail_retention = cluster.history_retention;
         config.node_key = Some(identity.node_key()?);
+        config.guards_host_ports = !settings.is_private && !knarr_process::selection::is_rootless();
+        config.published_ports = settings.published.iter().map(|it| it.host_port).collect();
         let runtime = ContainerRuntime::new(runtime, paths, peers);
 
         // All of the node's network components share this setting.
@@ -574,6 +576,8 @@ pub(super) fn node_config(
         system_logs_dir: kubelet.system_logs_dir,
         mounts: kubelet.mounts,
         is_private: kubelet.is_private,
+        guards_host_ports: false,
+        published_ports: Vec::new(),
         configuration: kubelet.configuration,
         images: kubelet.images,
         eviction: kubelet.eviction,

@@ -39,6 +39,7 @@ pub struct ApiServerLoader {
     wants_own_encryption: bool,
     disabled: Vec<AddOn>,
     node_ports: RangeInclusive<u16>,
+    gateway_ports: [u16; 2],
     allowed_external_ips: Vec<Cidr>,
     virtual_ip: Option<IpAddr>,
     max_requests_inflight: u32,
@@ -75,6 +76,7 @@ impl ApiServerLoader {
             wants_own_encryption: flags.backend.secrets_encryption,
             disabled: flags.add_ons.disabled(),
             node_ports: flags.service_node_port_range.clone(),
+            gateway_ports: [flags.gateway.gateway_http_port, flags.gateway.gateway_https_port],
             allowed_external_ips: flags.service_addresses.service_external_ip_range.clone(),
             virtual_ip: flags.virtual_ip,
             max_requests_inflight: flags.max_requests_inflight
@@ -133,6 +135,9 @@ impl ApiServerLoader {
             _ => (Scope::All, Vec::new()),
         };
 
+        let has_gateway = !self.disabled.contains(&AddOn::Gateway);
+        let gateway_ports = self.gateway_ports.into_iter().filter(|port| has_gateway && *port != 0);
+
         let pipeline = Config {
             version: git_version(version),
             tokens,
@@ -142,6 +147,7 @@ impl ApiServerLoader {
             advertise: advertise.to_string(),
             service_cidrs: ranges.services.clone(),
             node_ports: self.node_ports.clone(),
+            gateway_ports: gateway_ports.collect(),
             features,
             verify_signature: knarr_apiserver::verify_signature,
             external_ips: ExternalIps {

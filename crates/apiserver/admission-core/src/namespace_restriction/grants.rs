@@ -16,7 +16,8 @@ use knarr_json_core::Value;
 use knarr_network_api_core::ip_pool::AddressRange;
 use knarr_views_core::{Ingress, Namespace, Service};
 
-use super::{Violation, namespace};
+use super::{Violation, gateway_ports, namespace};
+use crate::external_ip_ranger::list;
 
 pub(super) const GATEWAY_API: &str = "gateway.networking.k8s.io";
 
@@ -44,12 +45,18 @@ const WILDCARD_HOSTS: Grant = Grant {
     noun: "wildcard host",
     covers: |entry, host| entry.starts_with("*.") && host.ends_with(&entry[1..]),
 };
+const GATEWAY_PORTS: Grant = Grant {
+    annotation: "network.knarr.io/allowed-gateway-ports",
+    noun: "the gateway's port on the nodes",
+    covers: |entry, port| entry == port,
+};
 pub(super) const PRIORITY_CLASSES: Grant = Grant {
     annotation: "scheduling.knarr.io/allowed-priority-classes",
     noun: "priority class",
     covers: |entry, class| entry == class,
 };
-pub(super) const GRANTS: &[Grant] = &[EXTERNAL_IPS, WILDCARD_HOSTS, PRIORITY_CLASSES];
+pub(super) const GRANTS: &[Grant] =
+    &[EXTERNAL_IPS, WILDCARD_HOSTS, GATEWAY_PORTS, PRIORITY_CLASSES];
 
 impl Grant {
     /// The entries of a Namespace's list. One with other characters than names and addresses have
@@ -102,7 +109,13 @@ pub(super) fn of_write(
         return Vec::new();
     }
 
-    let of = |object: &Value| requested(&ctx.config, attributes.resource, object);
+    let has_pool = |service: &Value| {
+        let namespace = namespace(ctx, attributes.namespace);
+        let mut pools = list(ctx, "network.knarr.io", "ippools");
+        pools.any(|pool| gateway_ports::is_assigned_by(&pool, service, &namespace))
+    };
+    let of = |object: &Value| requested(&ctx.config, attributes.resource, object, &has_pool);
+
     let mut violations = Vec::new();
     for (grant, mut values) in of(object) {
         let old = attributes.old.map(of).unwrap_or_default();
@@ -114,14 +127,20 @@ pub(super) fn of_write(
     violations
 }
 
-/// The values of a Service or a route that need a grant.
+/// The values of a Service or a route that need a grant. `has_pool` is whether a Service gets its
+/// address from an IPPool.
 pub(super) fn requested(
     config: &Config,
     resource: GroupResource<'_>,
     object: &Value,
+    has_pool: &dyn Fn(&Value) -> bool,
 ) -> Vec<(Grant, Values)> {
     let mut requested = match (resource.group, resource.resource) {
-        ("", "services") => Vec::from([(EXTERNAL_IPS, external_ips(config, object))]),
+        ("", "services") => {
+            let mut ports = gateway_ports::of_service(config, object);
+            ports.retain(|_| !has_pool(object));
+            Vec::from([(EXTERNAL_IPS, external_ips(config, object)), (GATEWAY_PORTS, ports)])
+        }
         ("networking.k8s.io", "ingresses") => Vec::from([(WILDCARD_HOSTS, of_ingress(object))]),
         (GATEWAY_API, _) => Vec::from([(WILDCARD_HOSTS, of_gateway_api(object))]),
         _ => Vec::new(),

@@ -9,10 +9,12 @@ use knarr_api_core::{GroupResource, Resource};
 use knarr_apiserver_context_core::config::Config;
 use knarr_apiserver_context_core::object::set;
 use knarr_json_core::{Value, json};
+use knarr_network_api_core::ip_pool::IP_POOLS;
 use knarr_views_core::{Namespace, Object};
 
 use super::SYSTEM;
-use super::grants::{self, GRANTS, PRIORITY_CLASSES};
+use super::gateway_ports::is_assigned_by;
+use super::grants::{self, GRANTS, Grant, PRIORITY_CLASSES};
 use super::namespaces::{ENFORCE, explicit_level};
 use super::pods::{needs_host_access, pod_of, system_priority_class};
 
@@ -25,9 +27,10 @@ const MIGRATIONS: &str = "knarr.io/migrations";
 const MAX_LIST: usize = 32 << 10;
 
 const NAMESPACES: Resource = Resource::new("v1", "namespaces");
-/// The resources that [`record_host_access`] reads. Those of the Gateway API may not be served.
+/// The resources that [`record_host_access`] reads. Those with CRDs may not be served.
 pub const RESOURCES: &[Resource] = &[
     NAMESPACES,
+    IP_POOLS,
     Resource::new("v1", "pods"),
     Resource::new("v1", "podtemplates"),
     Resource::new("v1", "replicationcontrollers"),
@@ -69,10 +72,9 @@ pub fn record_host_access(
     config: &Config,
     lists: &[(Resource, Vec<Value>)],
 ) -> Vec<(String, Value)> {
-    let namespaces = lists.iter().filter(|(resource, _)| *resource == NAMESPACES);
-    let namespaces = namespaces.flat_map(|(_, list)| list);
+    let of = |wanted| lists.iter().filter(move |(it, _)| *it == wanted).flat_map(|(_, list)| list);
     let mut namespaces: BTreeMap<&str, &Value> =
-        namespaces.map(|it| (Namespace(it).metadata().name(), it)).collect();
+        of(NAMESPACES).map(|it| (Namespace(it).metadata().name(), it)).collect();
     if namespaces.remove(SYSTEM).is_some_and(is_migrated) {
         return Vec::new();
     }
@@ -82,27 +84,29 @@ pub fn record_host_access(
         let group = resource.api_version.split_once('/').map_or("", |(group, _)| group);
         let resource = GroupResource { group, resource: resource.plural };
         for object in list {
-            let usage = usages.entry(Object(object).metadata().namespace()).or_default();
-            usage.add(config, resource, object);
+            let name = Object(object).metadata().namespace();
+            let Some(namespace) = namespaces.get(name) else { continue };
+            let has_pool =
+                |service: &Value| of(IP_POOLS).any(|pool| is_assigned_by(pool, service, namespace));
+
+            let usage = usages.entry(name).or_default();
+            usage.add_values(grants::requested(config, resource, object, &has_pool));
+            if let Some(pod) = pod_of(resource, object) {
+                usage.has_host_access |= needs_host_access(config, name, pod);
+                let class = system_priority_class(pod);
+                usage.add_values(class.map(|class| (PRIORITY_CLASSES, [class.into()].into())));
+            }
         }
     }
 
-    let patches = usages.into_iter().filter_map(|(name, usage)| {
-        Some((name.into(), usage.patch(config, namespaces.get(name)?)?))
-    });
+    let patches = usages
+        .into_iter()
+        .filter_map(|(name, usage)| Some((name.into(), usage.patch(config, namespaces[name])?)));
     patches.collect()
 }
 
 impl Usage {
-    fn add(&mut self, config: &Config, resource: GroupResource<'_>, object: &Value) {
-        let mut requested = grants::requested(config, resource, object);
-        if let Some(pod) = pod_of(resource, object) {
-            let namespace = Object(object).metadata().namespace();
-            self.has_host_access |= needs_host_access(config, namespace, pod);
-            let class = system_priority_class(pod);
-            requested.extend(class.map(|class| (PRIORITY_CLASSES, [class.into()].into())));
-        }
-
+    fn add_values(&mut self, requested: impl IntoIterator<Item = (Grant, BTreeSet<String>)>) {
         for (grant, values) in requested {
             self.values.entry(grant.annotation).or_default().extend(values);
         }

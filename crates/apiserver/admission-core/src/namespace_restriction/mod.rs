@@ -18,6 +18,7 @@ use knarr_apiserver_context_core::lookup::find;
 use knarr_apiserver_context_core::{Attributes, Context, Operation, authz, rbac};
 use knarr_json_core::Value;
 
+mod gateway_ports;
 mod grants;
 mod migration;
 mod namespaces;

@@ -8,6 +8,7 @@ use core::net::IpAddr;
 use knarr_api_core::quantity::Quantity;
 use knarr_csi_core::MANAGED_ATTACH;
 use knarr_json_core::Value;
+use knarr_network_api_core::reserved_ports::LISTENING_PORTS;
 use knarr_pod_api_core::taint::Taint;
 use knarr_reconcile_core::{CachedObject, or_default};
 use serde::Deserialize;
@@ -33,6 +34,8 @@ pub(crate) struct Node {
     pub(crate) entry_addresses: Vec<Box<str>>,
     pub(crate) allocatable_millicores: i64,
     pub(crate) kubelet_port: i64,
+    /// The ports on which its processes listen: `TCP/22`.
+    pub(crate) listening_ports: Vec<Box<str>>,
     /// Whether it has controller-managed attach and detach.
     pub(crate) managed_attach: bool,
     /// `status.volumesInUse`: volumes that are or may be mounted.
@@ -168,6 +171,9 @@ impl From<Object> for Node {
         pod_cidrs.sort();
         pod_cidrs.dedup();
 
+        let listening = metadata.annotations.get(LISTENING_PORTS);
+        let listening = listening.into_iter().flat_map(|list| list.split(','));
+
         let ready_is = |value| {
             status
                 .conditions
@@ -187,6 +193,7 @@ impl From<Object> for Node {
             entry_addresses: status.entry_addresses(),
             allocatable_millicores: status.allocatable_millicores().unwrap_or(0),
             kubelet_port: status.daemon_endpoints.kubelet_endpoint.port,
+            listening_ports: listening.map(Box::from).collect(),
             managed_attach: metadata.annotations.contains_key(MANAGED_ATTACH),
             volumes_attached: status
                 .volumes_attached

@@ -108,7 +108,7 @@ fn socket_inode(descriptor: &fs::DirEntry) -> io::Result<Option<u64>> {
 }
 
 /// The listeners in the calling thread's network namespace.
-fn own_namespace() -> io::Result<Sockets> {
+pub(crate) fn own_namespace() -> io::Result<Sockets> {
     let mut sockets = Sockets::new();
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         let [v4, v6] = protocol.tables().map(|name| table(protocol, name));

@@ -16,7 +16,7 @@ use crate::etc_files::NodeFiles;
 use crate::metrics::count_sandbox_start;
 use crate::pod_status;
 use crate::runtime_class::runtime_handler;
-use crate::{files, networks};
+use crate::{files, host_ports, networks};
 
 /// How long a new Pod waits for its network policies before that is an error.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,6 +45,7 @@ async fn create(
     if config::forwards_host_ports(pod) {
         let reserved = crate::pod_workers::reserved_ports(node).await?;
         config::drop_reserved_ports(&mut wanted, &reserved);
+        host_ports::check(node, &wanted).await?;
     }
     wanted.networks = networks::of(node, pod).await?;
     let handler = runtime_handler(node, pod).await?;
