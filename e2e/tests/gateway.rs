@@ -264,8 +264,12 @@ fn gateway_and_http_route_route_to_pods() {
             &INGRESS.replace("metadata: {name: web}", "metadata: {name: web, namespace: a}"),
         );
         let record = "get configmap gateway-hostnames -n kube-system -o jsonpath={.data.claims}";
-        let claims = "web.example default\nweb.example a";
-        eventually(PATIENCE, "the record", || machine.try_kubectl(record).out.trim_end() == claims);
+        eventually(PATIENCE, "the record", || {
+            // The released name is held if it was recorded before its release.
+            let record = machine.try_kubectl(record).out;
+            let claims = record.lines().filter(|line| !line.starts_with("old.example a 2"));
+            claims.eq(["web.example default", "web.example a"])
+        });
         assert!(curl(page).status.success());
 
         // Gateway API CRDs of another release, installed by the user, are left alone.

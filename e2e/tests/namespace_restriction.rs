@@ -1,19 +1,33 @@
 //! What a user with the role `edit` in one namespace can reach, with default settings.
 
-use knarr_e2e::{Machine, alone};
+use knarr_e2e::{Machine, PATIENCE, alone, eventually};
 
 use crate::attacker::Attacker;
 
 const REFUSED: &str = "violates NamespaceRestriction";
+const ROUTE: &str = "\
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: web}
+spec: {gatewayClassName: knarr, listeners: [{name: http, port: 80, protocol: HTTP}]}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: bank}
+spec: {parentRefs: [{name: web}], hostnames: [bank.test]}
+";
+
+/// Puts the restriction in force, unless the cluster has recorded its migration.
+pub(crate) fn record_migration(machine: &Machine) {
+    let annotations = machine.value("namespace/kube-system", ".metadata.annotations");
+    if !annotations.contains("record-host-access") {
+        machine.kubectl("annotate namespace kube-system knarr.io/migrations=record-host-access");
+    }
+}
 
 /// A ServiceAccount with the role `edit` in the namespace `default`.
 fn tenant(machine: &Machine) -> Attacker<'_> {
-    if !machine
-        .value("namespace/kube-system", ".metadata.annotations")
-        .contains("record-host-access")
-    {
-        machine.kubectl("annotate namespace kube-system knarr.io/migrations=record-host-access");
-    }
+    record_migration(machine);
     machine.kubectl("create rolebinding team --clusterrole=edit --serviceaccount=default:team");
     Attacker::account(machine, "team")
 }
@@ -50,5 +64,49 @@ fn role_edit_does_not_reach_beyond_its_namespace() {
         let (_, remedy) = refusal.trim().split_once("can allow it with: kubectl ").unwrap();
         machine.kubectl(remedy);
         tenant.may(privileged);
+    });
+}
+
+#[test]
+fn standalone_api_server_keeps_the_behaviour_of_upstream() {
+    alone(|machine| {
+        let server = machine.start("kube-apiserver @data @kubeconfig");
+        server.line("Ready", |line| line.starts_with("Ready"));
+        tenant(machine).may("create ingress all --rule *.example.test/*=web:80");
+    });
+}
+
+#[test]
+fn released_host_is_held_for_its_namespace_and_a_waiting_route_says_so() {
+    alone(|machine| {
+        let _server = machine.server();
+        let tenant = tenant(machine);
+        let has_gateways = || machine.try_kubectl("get gatewayclass knarr").status.success();
+        eventually(PATIENCE, "the Gateway API", has_gateways);
+        let until_recorded = |line: &str| {
+            let record =
+                "get configmap gateway-hostnames -n kube-system -o jsonpath={.data.claims}";
+            eventually(PATIENCE, line, || machine.try_kubectl(record).out.starts_with(line));
+        };
+
+        let create = "create ingress bank -n bank --rule bank.test/*=web:80";
+        machine.kubectl("create namespace bank");
+        machine.kubectl(create);
+        until_recorded("bank.test bank\n");
+        tenant.may("create ingress bank --rule bank.test/*=web:80");
+        until_recorded("bank.test bank\nbank.test default\n");
+
+        machine.kubectl("delete ingress bank -n bank");
+        until_recorded("bank.test bank 2");
+        let report = machine.knarr("why ingress/bank @kubeconfig").out;
+        assert!(report.contains("host bank.test is held for namespace bank until"), "{report}");
+        machine.kubectl(create);
+        until_recorded("bank.test bank\nbank.test default\n");
+
+        machine.apply(ROUTE);
+        let reason = "{.status.parents[0].conditions[?(@.type==\"Accepted\")].reason}";
+        machine.wait("httproute/bank", &format!("jsonpath={reason}=HostnameConflict"));
+        let report = machine.knarr("why httproute/bank @kubeconfig").out;
+        assert!(report.contains("another namespace owns it"), "{report}");
     });
 }

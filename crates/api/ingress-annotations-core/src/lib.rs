@@ -44,6 +44,9 @@ pub const IGNORE: &str = "network.knarr.io/ignore-annotations";
 pub const CLASS: &str = "kubernetes.io/ingress.class";
 /// Marks an IngressClass that the gateway serves because of `--ingress-classes`.
 pub const SERVED_CLASS: &str = "network.knarr.io/served-class";
+/// Marks an Ingress, a Gateway, a ListenerSet or a route that was written by a user who may not do
+/// so in `kube-system`. Admission sets it, and the gateway gives such an object no held hostname.
+pub const RESTRICTED_AUTHOR: &str = "network.knarr.io/restricted-author";
 /// The annotation of the Service `kube-system/gateway` that is `true` while the gateway has a
 /// default certificate.
 pub const DEFAULT_CERTIFICATE: &str = "network.knarr.io/default-certificate";

@@ -65,7 +65,12 @@ const PLUGINS: &[Plugin] = &[
     ("ExternalIPRanger", On, None, Some(external_ip_ranger::validate)),
     ("PodTopologyLabels", On, Some(pod_topology_labels::admit), None),
     ("PodResizeValidator", On, None, Some(pod_resize::validate)),
-    (namespace_restriction::NAME, On, None, Some(namespace_restriction::validate)),
+    (
+        namespace_restriction::NAME,
+        On,
+        Some(namespace_restriction::admit),
+        Some(namespace_restriction::validate),
+    ),
 ];
 
 /// The plugins that run after [`PLUGINS`] and cannot be disabled.

@@ -304,6 +304,27 @@ fn wildcard_host_needs_a_grant_for_its_domain() {
     assert_refused(expose(&aliased), "wildcard host (*.b.test)");
 }
 
+#[test]
+fn ingress_of_a_tenant_has_a_mark_that_only_an_administrator_removes() {
+    let key = "network.knarr.io/restricted-author";
+    let path = format!("{INGRESSES}/i");
+    let mut cluster = migrated_cluster();
+    assert_allowed(create(&mut cluster, ADMIN, INGRESSES, &ingress("a.test")));
+
+    let unmark = json!({"metadata": {"annotations": {(key): null}}});
+    for (user, subresource, change, is_marked) in [
+        (OWNER, "/status", &json!({}), false),
+        (TENANT, "", &ingress("b.test"), true),
+        (TENANT, "", &unmark, true),
+        (OWNER, "/status", &unmark, true),
+        (ADMIN, "", &unmark, false),
+    ] {
+        assert_allowed(patch(&mut cluster, user, &format!("{path}{subresource}"), change));
+        let has_mark = cluster.get(&path)["metadata"]["annotations"][key] == "true";
+        assert_eq!(has_mark, is_marked, "{user} {subresource} {change}");
+    }
+}
+
 fn load_balancer(port: u16) -> Value {
     json!({"metadata": {"name": "s"}, "spec": {"type": "LoadBalancer", "ports": [{"port": port}]}})
 }

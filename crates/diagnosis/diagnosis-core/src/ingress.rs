@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 use knarr_api_core::ObjectKey;
 use knarr_gateway_core::{ResponseFault, SHARED_HOSTS, SharedHosts};
 use knarr_ingress_annotations_core::{
-    CLASS, CONFIG_MAP, DEFAULT_CERTIFICATE, INGRESS_CLASSES, INGRESSES, Review, class, is_served,
-    unhonoured_settings,
+    CLASS, CONFIG_MAP, DEFAULT_CERTIFICATE, INGRESS_CLASSES, INGRESSES, RESTRICTED_AUTHOR, Review,
+    class, is_served, unhonoured_settings,
 };
 use knarr_views_core::{HTTPIngressPath, IngressClass};
 
@@ -298,10 +298,11 @@ fn missing_auth_secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding
 fn taken_hosts(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let hosts: BTreeSet<&str> = ingress.as_ingress().spec().rules().map(|it| it.host()).collect();
     let hosts = hosts.into_iter().filter(|host| !host.is_empty());
-    hosts.filter_map(|host| foreign_claim(host, ingress.namespace(), cluster)).collect()
+    hosts.filter_map(|host| foreign_claim(host, ingress, cluster)).collect()
 }
 
-fn foreign_claim(host: &str, namespace: &str, cluster: &Snapshot) -> Option<Finding> {
+fn foreign_claim(host: &str, ingress: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let namespace = ingress.namespace();
     let record = cluster.find(CONFIG_MAPS, "kube-system", "gateway-hostnames")?;
     let mut claims = record.as_config_map().data()["claims"]
         .as_str()
@@ -313,9 +314,17 @@ fn foreign_claim(host: &str, namespace: &str, cluster: &Snapshot) -> Option<Find
         name.strip_prefix('*').is_some_and(|it| it.matches('.').count() > 1 && host.ends_with(it))
     };
 
-    let (_, owner) = claims.find(|(name, _)| *name == host || is_wildcard_match(name))?;
+    let (_, claim) = claims.find(|(name, _)| *name == host || is_wildcard_match(name))?;
+    let (owner, held_until) = claim.split_once(' ').unwrap_or((claim, ""));
     if owner == namespace || shared_hosts(cluster).namespaces(host, owner).contains(namespace) {
         return None;
+    }
+
+    if !held_until.is_empty() {
+        let message = format!("host {host} is held for namespace {owner} until {held_until}");
+        let remedy = format!("an administrator can remove the annotation {RESTRICTED_AUTHOR}");
+        let is_waiting = ingress.metadata().annotation(RESTRICTED_AUTHOR).is_some();
+        return is_waiting.then(|| Finding::new(Code::HostClaimed, message).remedy(remedy));
     }
 
     let message = format!("host {host} belongs to namespace {owner}, which claimed it first");

@@ -26,6 +26,7 @@ mod facts;
 mod failed_endpoints;
 mod features;
 mod filters;
+mod foreign_host;
 mod forwarded;
 mod host;
 mod ingress;

@@ -14,6 +14,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 
+use jiff::Timestamp;
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{ApiRequest, ObjectKey};
 use knarr_gostd_core::fnv::fnv32a;
@@ -32,7 +33,7 @@ use crate::objects::Metadata;
 use crate::owners::{Claimant, Owners};
 use crate::registration::Identity;
 use crate::router::{Backend, LocalPort, Protocol, Router};
-use crate::routes::Context;
+use crate::routes::{Context, RouteStatus};
 use crate::rule::{Entry, Origin};
 use crate::secret::{HasCertificate, ReadKeyPair};
 use crate::status::{StatusUpdate, conditions};
@@ -94,7 +95,7 @@ impl Config {
 }
 
 /// A hostname at a port.
-type Place = (Box<str>, LocalPort);
+pub(crate) type Place = (Box<str>, LocalPort);
 
 /// How a claim takes part in a hostname's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,6 +136,8 @@ pub(crate) struct Offer<C> {
     /// The listeners that it is attached to, with their owners.
     pub(crate) attached: BTreeSet<(Id, Box<str>)>,
     pub(crate) has_status: bool,
+    /// The status of a route, as far as it does not depend on other claims.
+    pub(crate) route_status: RouteStatus,
     /// Whether the Ingress is refused, and so serves no client.
     pub(crate) is_refused: bool,
     /// Whether an Ingress has an `auth-url`.
@@ -152,6 +155,7 @@ impl<C> Default for Offer<C> {
             backends: Default::default(),
             attached: Default::default(),
             has_status: false,
+            route_status: Default::default(),
             is_refused: false,
             has_auth_url: false,
             warnings: Default::default(),
@@ -273,13 +277,19 @@ impl<C: Clone + PartialEq> Model<C> {
     }
 
     /// Whether [`Model::record`] must be called. Stays true until the watch shows the write.
-    pub fn has_unrecorded_claims(&self) -> bool {
-        self.owners.is_unrecorded && self.is_synced()
+    pub fn has_unrecorded_claims(&self, now: Timestamp) -> bool {
+        let has_hold_ended = self.next_hold_end().is_some_and(|end| end <= now);
+        (self.owners.is_unrecorded || has_hold_ended) && self.is_synced()
+    }
+
+    /// When the record must next be written to free a released hostname.
+    pub fn next_hold_end(&self) -> Option<Timestamp> {
+        self.owners.next_hold_end
     }
 
     /// The request that records the claims to hostnames as of the last [`Model::router`].
-    pub fn record(&mut self) -> Option<ApiRequest> {
-        self.owners.request()
+    pub fn record(&mut self, now: Timestamp) -> Option<ApiRequest> {
+        self.owners.request(now)
     }
 
     /// The kinds to watch now.
@@ -344,11 +354,9 @@ impl<C: Clone + PartialEq> Model<C> {
 
             places.extend(self.replace(&id, offer));
 
-            let (kind, _) = id;
-            let is_route = kind > Kind::ListenerSet;
             if let Some(status) = status {
                 self.statuses.insert(id, status);
-            } else if had_status && is_route {
+            } else if had_status && is_route(id.0) {
                 // Clear the status of a route that no longer refers to this controller.
                 self.statuses.insert(id, json!({"parents": []}));
             }
@@ -502,7 +510,8 @@ impl<C: Clone + PartialEq> Model<C> {
             let Some(protocol) = listener.protocol else { continue };
             let host = &listener.hostname;
             let port = (listener.port, protocol);
-            let claimant = Claimant::new(host, port, &metadata.namespace, Some(gateway.clone()));
+            let claimant =
+                Claimant::new(host, port, &metadata.namespace, Some(gateway.clone())).by(metadata);
 
             // A listener without a hostname claims nothing: only routes can claim a whole port.
             if !host.is_empty() {
@@ -868,11 +877,15 @@ impl<C: Clone + PartialEq> Model<C> {
 
         let hosts = self.router.ports.entry(port).or_default();
         let old_outcome = hosts.get(host).map(|table| ingress::outcome(table));
-        if old_outcome != table.as_ref().map(ingress::outcome) {
-            // Queue the statuses of the host's Ingresses.
+        let new_outcome = table.as_ref().map(ingress::outcome);
+        if old_outcome != new_outcome {
+            // Queue the statuses of the host's Ingresses. A route's depends only on the namespaces.
+            let has_other_namespaces = old_outcome.map(|it| it.0) != new_outcome.map(|it| it.0);
             let ids = self.claimants.get(&place).into_iter().flatten();
-            let ingresses = ids.filter(|(kind, _)| *kind == Kind::Ingress);
-            self.statuses.extend(ingresses.map(|id| (id.clone(), Value::Null)));
+            let affected = ids.filter(|(kind, _)| {
+                *kind == Kind::Ingress || (is_route(*kind) && has_other_namespaces)
+            });
+            self.statuses.extend(affected.map(|id| (id.clone(), Value::Null)));
         }
 
         hosts.set(host, table);
@@ -901,6 +914,10 @@ impl<C: Clone + PartialEq> Model<C> {
                 Kind::Gateway => self.gateway_status(&key)?,
                 Kind::ListenerSet => self.listener_set_status(&key)?,
                 Kind::BackendTlsPolicy => self.policy_status(&key)?,
+                _ if is_route(kind) && status.is_null() => {
+                    let offer = self.offers.get(&(kind, key.clone()))?;
+                    offer.route_status.to_json(&self.router, self.owners.shared())
+                }
                 _ => status,
             };
 
@@ -909,6 +926,10 @@ impl<C: Clone + PartialEq> Model<C> {
         });
         updates.collect()
     }
+}
+
+fn is_route(kind: Kind) -> bool {
+    kind > Kind::ListenerSet
 }
 
 fn leave<K: Ord>(table: &mut BTreeMap<K, BTreeSet<Id>>, key: &K, id: &Id) {

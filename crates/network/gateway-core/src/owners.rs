@@ -5,6 +5,10 @@
 //! The order of claims is therefore recorded in a ConfigMap that all gateways read and write, one
 //! `HOSTNAME NAMESPACE` line each. Unrecorded claims rank after recorded ones, in the order in
 //! which this gateway saw them.
+//!
+//! A line whose claim has been released holds the name for its namespace for a day, so that a
+//! waiting tenant does not get it while an Ingress is recreated. The line then has its end as a
+//! third word. Only the record decides this, so all gateways agree without comparing clocks.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -13,14 +17,16 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{ApiRequest, Method, ObjectKey, PatchType};
+use knarr_ingress_annotations_core::RESTRICTED_AUTHOR;
 use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::Key;
 use knarr_reconcile_core::Change;
 
 use crate::cluster::Kind;
 use crate::host::{candidates, hostname};
-use crate::objects::Objects;
+use crate::objects::{Metadata, Objects};
 use crate::router::Port;
 use crate::rule::Origin;
 use crate::shards::Shards;
@@ -30,6 +36,8 @@ use crate::shared_hosts::{Namespaces, SharedHosts};
 pub const RECORD: (&str, &str) = ("kube-system", "gateway-hostnames");
 /// A ConfigMap holds 1 MiB.
 const MAX_RECORD: usize = 1_000_000;
+/// How long a released name is held.
+const HOLD: SignedDuration = SignedDuration::from_hours(24);
 
 /// A hostname and its claimant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,6 +48,8 @@ pub(crate) struct Claimant {
     pub(crate) namespace: Box<str>,
     /// The Gateway of the listener.
     gateway: Option<Key>,
+    /// Whether the claiming object has [`RESTRICTED_AUTHOR`].
+    is_restricted: bool,
 }
 
 impl Claimant {
@@ -49,7 +59,12 @@ impl Claimant {
             "" => format!(":{}/{:?}", port.0, port.1).to_ascii_lowercase().into(),
             host => host.into(),
         };
-        Self { name, namespace: namespace.into(), gateway }
+        Self { name, namespace: namespace.into(), gateway, is_restricted: false }
+    }
+
+    /// The claim as that of an object.
+    pub(crate) fn by(self, object: &Metadata) -> Self {
+        Self { is_restricted: object.annotations.contains_key(RESTRICTED_AUTHOR), ..self }
     }
 
     /// Whether it claims exactly this name, and not a wildcard or a port.
@@ -73,6 +88,8 @@ pub(crate) struct Owner {
     gateways: BTreeSet<Key>,
     /// The namespaces that share the name, including the owner's. Empty unless it is shared.
     sharers: Namespaces,
+    /// Whether the owner has released the name.
+    pub(crate) is_held: bool,
 }
 
 impl Owner {
@@ -103,6 +120,38 @@ struct Claims {
     seniority: Seniority,
     /// The number of claiming objects, by Gateway.
     counts: BTreeMap<Option<Key>, usize>,
+    /// The number of those objects that may have a held name.
+    unrestricted: usize,
+}
+
+/// A line of the record.
+#[derive(Clone, Copy)]
+struct Line {
+    number: usize,
+    held_until: Option<Timestamp>,
+}
+
+/// A line for the next record.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NewLine<'a> {
+    /// The number of the current line whose place it takes.
+    place: usize,
+    namespace: &'a str,
+    text: String,
+}
+
+/// A recorded claim that has been released.
+struct Hold<'a> {
+    name: &'a str,
+    namespace: &'a str,
+    line: Line,
+}
+
+/// A hold that keeps a name from its first claim.
+struct Succession<'a> {
+    hold: Hold<'a>,
+    /// The namespace of a later claim that may have the name.
+    heir: Option<&'a str>,
 }
 
 /// Keyed by hostname, then by namespace.
@@ -120,7 +169,9 @@ struct Record {
 pub(crate) struct Owners {
     claims: ByName<Claims>,
     record: Objects<Record>,
-    lines: ByName<usize>,
+    lines: ByName<Line>,
+    /// The earliest end of a hold in the record.
+    pub(crate) next_hold_end: Option<Timestamp>,
     shared: SharedHosts,
     round: u64,
     /// The names whose owner may have changed.
@@ -153,7 +204,11 @@ impl Owners {
             resource_version: map["metadata"]["resourceVersion"].clone(),
             text: map["data"]["claims"].as_str().unwrap_or_default().into(),
         })?;
+        self.mark_held_names();
         self.lines = parse(self.record().map_or("", |record| &record.text));
+        self.mark_held_names();
+        let lines = self.lines.values().flat_map(BTreeMap::values);
+        self.next_hold_end = lines.filter_map(|line| line.held_until).min();
 
         for (name, by_namespace) in &mut self.claims {
             for (namespace, claims) in by_namespace.iter_mut() {
@@ -168,24 +223,38 @@ impl Owners {
         Ok(())
     }
 
+    /// Marks the held names that a claim may be waiting for as changed.
+    fn mark_held_names(&mut self) {
+        for (name, lines) in &self.lines {
+            let is_held = lines.keys().any(|namespace| !self.is_claimed(name, namespace));
+            if is_held && (is_domain(name) || self.claims.contains_key(name)) {
+                self.changed.insert(name.clone());
+            }
+        }
+    }
+
     /// Counts an object's claim.
     pub(crate) fn claim(&mut self, claimant: &Claimant, origin: &Arc<Origin>) {
-        let Claimant { name, namespace, gateway } = claimant.clone();
+        let Claimant { name, namespace, gateway, is_restricted } = claimant.clone();
         let line = line(&self.lines, &name, &namespace);
         let seniority = Seniority { line, round: self.round, origin: origin.clone() };
         self.changed.insert(name.clone());
-        let new = || Claims { seniority: seniority.clone(), counts: BTreeMap::new() };
+        let new =
+            || Claims { seniority: seniority.clone(), counts: BTreeMap::new(), unrestricted: 0 };
         let claims = self.claims.entry(name).or_default().entry(namespace).or_insert_with(new);
         claims.seniority = seniority.min(claims.seniority.clone());
         *claims.counts.entry(gateway).or_default() += 1;
+        claims.unrestricted += usize::from(!is_restricted);
     }
 
     /// Releases an object's claim. The namespace keeps its seniority until [`Owners::settle`].
-    pub(crate) fn release(&mut self, Claimant { name, namespace, gateway }: &Claimant) {
+    pub(crate) fn release(&mut self, claimant: &Claimant) {
+        let Claimant { name, namespace, gateway, is_restricted } = claimant;
         let claims = self.claims.get_mut(name).and_then(|it| it.get_mut(namespace));
         let Some(claims) = claims else { return };
         claims.counts.entry(gateway.clone()).and_modify(|count| *count -= 1);
         claims.counts.retain(|_, count| *count > 0);
+        claims.unrestricted -= usize::from(!is_restricted);
         self.changed.insert(name.clone());
     }
 
@@ -241,20 +310,73 @@ impl Owners {
     /// `None` for an unclaimed name, and for a wildcard that reserves nothing.
     fn owner(&self, name: &str) -> Option<Owner> {
         self.claims.get(name)?;
-        let names = candidates(name).filter(|name| !name.starts_with('.') || is_domain(name));
-        let claimants: Vec<_> = names.filter_map(|name| self.claims.get(name)).flatten().collect();
-        let (namespace, _) = *claimants.iter().min_by_key(|(_, claims)| &claims.seniority)?;
+        let (first, _) = self.first_claimant(name)?;
+        let (namespace, is_held) = match self.succession(name) {
+            None => (first, false),
+            Some(Succession { heir: Some(heir), .. }) => (heir, false),
+            Some(Succession { hold, heir: None }) => (hold.namespace, true),
+        };
 
-        let owner_claims = claimants.iter().filter(|(other, _)| *other == namespace);
+        let owner_claims = self.claimants(name).filter(|(other, _)| *other == namespace);
         let gateways =
             owner_claims.flat_map(|(_, claims)| claims.counts.keys().flatten().cloned()).collect();
         let sharers = self.shared.namespaces(name, namespace);
-        Some(Owner { namespace: namespace.clone(), gateways, sharers })
+        Some(Owner { namespace: namespace.into(), gateways, sharers, is_held })
+    }
+
+    /// The claims to a name and to the wildcards that reserve it, with their namespaces.
+    fn claimants(&self, name: &str) -> impl Iterator<Item = (&str, &Claims)> {
+        let claims = reserving(name).filter_map(|name| self.claims.get(name)).flatten();
+        claims.map(|(namespace, claims)| (&**namespace, claims))
+    }
+
+    fn first_claimant(&self, name: &str) -> Option<(&str, &Claims)> {
+        self.claimants(name).min_by_key(|(_, claims)| &claims.seniority)
+    }
+
+    /// Whether a namespace has a claim to exactly this name.
+    fn is_claimed(&self, name: &str, namespace: &str) -> bool {
+        self.claims.get(name).is_some_and(|claims| claims.contains_key(namespace))
+    }
+
+    /// The first of the record's lines for a name that no object claims any more, unless a claim
+    /// comes before it.
+    fn hold(&self, name: &str) -> Option<Hold<'_>> {
+        let recorded = reserving(name).filter_map(|name| self.lines.get_key_value(name));
+        let lines = recorded.flat_map(|(name, lines)| {
+            lines.iter().map(move |(namespace, line)| Hold { name, namespace, line: *line })
+        });
+        let released = lines.filter(|it| !self.is_claimed(it.name, it.namespace));
+        let hold = released.min_by_key(|it| it.line.number)?;
+
+        let first_claim = self.first_claimant(name).map(|(_, claims)| claims.seniority.line);
+        first_claim.is_none_or(|line| hold.line.number < line).then_some(hold)
+    }
+
+    /// The hold on a name, unless its first claim may have the name anyway.
+    fn succession(&self, name: &str) -> Option<Succession<'_>> {
+        let hold = self.hold(name)?;
+        let may_inherit = |(namespace, claims): &(&str, &Claims)| {
+            // The holder's Gateway has let a ListenerSet of another namespace serve the name.
+            let mut gateways = claims.counts.keys().flatten();
+            claims.unrestricted > 0
+                || *namespace == hold.namespace
+                || gateways.any(|gateway| gateway.namespace == hold.namespace)
+        };
+        if self.first_claimant(name).as_ref().is_some_and(may_inherit) {
+            return None;
+        }
+
+        // A wildcard in the holder's place would also pass the claims to other names.
+        let claims = self.claims.get(name).into_iter().flatten();
+        let heirs = claims.map(|(namespace, claims)| (&**namespace, claims)).filter(may_inherit);
+        let heir = heirs.min_by_key(|(_, claims)| &claims.seniority).map(|(heir, _)| heir);
+        Some(Succession { hold, heir })
     }
 
     /// The request that writes the record; `None` if it is up to date.
-    pub(crate) fn request(&mut self) -> Option<ApiRequest> {
-        let text = self.serialize_record(MAX_RECORD);
+    pub(crate) fn request(&mut self, now: Timestamp) -> Option<ApiRequest> {
+        let text = self.serialize_record(now, MAX_RECORD);
         self.is_unrecorded = text != self.record().map_or("", |record| &record.text);
         if !self.is_unrecorded {
             return None;
@@ -277,33 +399,66 @@ impl Owners {
         Some(ApiRequest::patch(maps, &key, "", PatchType::Merge, map))
     }
 
-    /// Serializes the record in at most `max_bytes`. If it does not fit, the namespaces with the
-    /// most claims lose their last ones.
-    fn serialize_record(&self, max_bytes: usize) -> String {
+    /// Serializes the record in at most `max_bytes`. Holds get the room that the claims leave.
+    fn serialize_record(&self, now: Timestamp, max_bytes: usize) -> String {
+        let mut lines = fit(self.claim_lines(), max_bytes);
+        let room = max_bytes - lines.iter().map(|line| line.text.len()).sum::<usize>();
+        lines.extend(fit(self.hold_lines(now), room));
+
+        // The sort is stable, so an heir stays before the hold whose place it takes.
+        lines.sort_by_key(|line| line.place);
+        lines.into_iter().map(|line| line.text).collect()
+    }
+
+    fn claim_lines(&self) -> Vec<NewLine<'_>> {
         let mut lines = Vec::new();
-        let mut sizes: BTreeMap<&str, usize> = BTreeMap::new();
         for (name, by_namespace) in &self.claims {
-            let star = if name.starts_with(['.', ':']) { "*" } else { "" };
+            let succession = self.succession(name);
             for (namespace, claims) in by_namespace {
-                let line = format!("{star}{name} {namespace}\n");
-                *sizes.entry(namespace).or_default() += line.len();
-                lines.push((&claims.seniority, &**namespace, line));
+                // An heir must stay the owner when the hold ends.
+                let inherited = succession.as_ref().filter(|it| it.heir == Some(&**namespace));
+                let place = inherited.map_or(claims.seniority.line, |it| it.hold.line.number);
+                let text = format!("{} {namespace}\n", written(name));
+                lines.push((&claims.seniority, NewLine { place, namespace, text }));
             }
         }
 
         lines.sort_unstable();
-        let share = fair_share(sizes.into_values().collect(), max_bytes);
-        let mut used_bytes: BTreeMap<&str, usize> = BTreeMap::new();
-        let mut record = String::new();
-        for (_, namespace, line) in lines {
-            let used = used_bytes.entry(namespace).or_default();
-            *used += line.len();
-            if *used <= share {
-                record.push_str(&line);
-            }
-        }
-        record
+        lines.into_iter().map(|(_, line)| line).collect()
     }
+
+    /// The holds that have neither ended nor been passed on.
+    fn hold_lines(&self, now: Timestamp) -> Vec<NewLine<'_>> {
+        let new_end = now.checked_add(HOLD).unwrap_or(Timestamp::MAX);
+        let lines = self.lines.keys().filter_map(|name| {
+            let Succession { hold, heir } = self.succession(name)?;
+            let end = hold.line.held_until.unwrap_or(new_end);
+            let text = format!("{} {} {end:.0}\n", written(name), hold.namespace);
+            let line = NewLine { place: hold.line.number, namespace: hold.namespace, text };
+            (*hold.name == **name && heir.is_none() && now < end).then_some(line)
+        });
+
+        let mut lines: Vec<_> = lines.collect();
+        lines.sort_unstable();
+        lines
+    }
+}
+
+/// The lines that fit. The namespaces with the most lines lose their last ones.
+fn fit(mut lines: Vec<NewLine<'_>>, max_bytes: usize) -> Vec<NewLine<'_>> {
+    let mut sizes: BTreeMap<&str, usize> = BTreeMap::new();
+    for line in &lines {
+        *sizes.entry(line.namespace).or_default() += line.text.len();
+    }
+    let share = fair_share(sizes.into_values().collect(), max_bytes);
+
+    let mut used_bytes: BTreeMap<&str, usize> = BTreeMap::new();
+    lines.retain(|line| {
+        let used = used_bytes.entry(line.namespace).or_default();
+        *used += line.text.len();
+        *used <= share
+    });
+    lines
 }
 
 /// The largest per-namespace limit under which everything fits (max-min fairness).
@@ -324,16 +479,29 @@ fn is_domain(name: &str) -> bool {
     name.strip_prefix('.').is_some_and(|rest| rest.contains('.'))
 }
 
-fn parse(text: &str) -> ByName<usize> {
+/// The names whose claims reserve a name. A port is reserved by none.
+fn reserving(name: &str) -> impl Iterator<Item = &str> {
+    candidates(name).filter(|name| !name.starts_with(['.', ':']) || is_domain(name))
+}
+
+/// A name as the record has it.
+fn written(name: &str) -> String {
+    let star = if name.starts_with(['.', ':']) { "*" } else { "" };
+    format!("{star}{name}")
+}
+
+fn parse(text: &str) -> ByName<Line> {
     let mut lines = ByName::new();
-    for (at, (name, namespace)) in text.lines().filter_map(|it| it.split_once(' ')).enumerate() {
-        lines.entry(hostname(name)).or_default().entry(namespace.into()).or_insert(at);
+    for (number, (name, rest)) in text.lines().filter_map(|it| it.split_once(' ')).enumerate() {
+        let (namespace, end) = rest.split_once(' ').unwrap_or((rest, ""));
+        let line = Line { number, held_until: end.parse().ok() };
+        lines.entry(hostname(name)).or_default().entry(namespace.into()).or_insert(line);
     }
     lines
 }
 
-fn line(lines: &ByName<usize>, name: &str, namespace: &str) -> usize {
-    lines.get(name).and_then(|it| it.get(namespace)).copied().unwrap_or(usize::MAX)
+fn line(lines: &ByName<Line>, name: &str, namespace: &str) -> usize {
+    lines.get(name).and_then(|it| it.get(namespace)).map_or(usize::MAX, |line| line.number)
 }
 
 #[cfg(test)]
@@ -348,6 +516,6 @@ mod tests {
             let claimant = Claimant::new(host, (80, Protocol::Http), namespace, None);
             owners.claim(&claimant, &Arc::default());
         }
-        assert_eq!(owners.serialize_record(12), "a x\nb x\nd y\n");
+        assert_eq!(owners.serialize_record(Timestamp::UNIX_EPOCH, 12), "a x\nb x\nd y\n");
     }
 }

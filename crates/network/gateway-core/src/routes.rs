@@ -2,6 +2,7 @@
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
+use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -12,13 +13,19 @@ use knarr_kube_proxy_core::Key;
 use crate::cluster::{Cluster, Id, Kind};
 use crate::expressions::Expressions;
 use crate::facts::{GROUP, ObjectReference, Route};
+use crate::foreign_host::foreign_host;
 use crate::host::{covers, hostname, intersection};
 use crate::listeners::Listener;
-use crate::model::{Claim, Config, Offer, Role};
+use crate::model::{Claim, Config, Offer, Place, Role};
 use crate::owners::Claimant;
 use crate::route_rules::Rules;
-use crate::status::{Condition, conditions};
+use crate::router::Router;
+use crate::shared_hosts::SharedHosts;
+use crate::status::{Condition, PARTIALLY_INVALID, conditions};
 use crate::table::Terms;
+
+/// The reason of a condition about a host that another namespace serves.
+const HOSTNAME_CONFLICT: &str = "HostnameConflict";
 
 /// A route and the cluster state that it is resolved against.
 pub(crate) struct Context<'a, C> {
@@ -31,8 +38,75 @@ pub(crate) struct Context<'a, C> {
 /// The listeners that a route is attached to, each with the route's hostnames there.
 type Attached<'a, C> = Vec<(&'a Listener<C>, BTreeSet<Box<str>>)>;
 
+/// The status of a route, before it is known which of its hosts it gets.
+#[derive(Debug, Default)]
+pub(crate) struct RouteStatus {
+    generation: i64,
+    parents: Vec<ParentStatus>,
+}
+
+#[derive(Debug)]
+struct ParentStatus {
+    reference: Value,
+    /// The parent's namespace, for which the hosts are claimed.
+    namespace: String,
+    places: BTreeSet<Place>,
+    accepted: Condition,
+    resolved: Condition,
+    partially_invalid: Option<Condition>,
+}
+
+impl RouteStatus {
+    pub(crate) fn to_json<C>(&self, router: &Router<C>, shared: &SharedHosts) -> Value {
+        let parents = self.parents.iter().map(|parent| {
+            json!({
+                "parentRef": parent.reference,
+                "conditions": conditions(&parent.conditions(router, shared), self.generation),
+                "controllerName": GATEWAY_CONTROLLER,
+            })
+        });
+        json!({"parents": parents.collect::<Value>()})
+    }
+}
+
+impl ParentStatus {
+    /// A route that gets none of its hosts is not accepted, and one that lacks some is partially
+    /// invalid.
+    fn conditions<C>(&self, router: &Router<C>, shared: &SharedHosts) -> Vec<Condition> {
+        let is_served = |(host, port): &&Place| {
+            let table = router.ports.get(port).and_then(|hosts| hosts.get(host));
+            table.is_some_and(|table| table.serves(&self.namespace))
+        };
+        let (served, lost): (Vec<_>, Vec<_>) = self.places.iter().partition(is_served);
+        let cause = lost.first().map(|(host, (_, (port, _)))| match &**host {
+            "" => {
+                format!("Another namespace serves requests without a matching host on port {port}")
+            }
+            host => foreign_host(host, &self.namespace, router, shared),
+        });
+
+        let mut accepted = self.accepted.clone();
+        let mut partially_invalid = self.partially_invalid.clone();
+        match (cause, &mut partially_invalid) {
+            (None, _) => {}
+            (Some(cause), _) if served.is_empty() => {
+                accepted = Condition::bad("Accepted", HOSTNAME_CONFLICT, cause);
+            }
+            (Some(cause), Some(condition)) => condition.message += &format!(". {cause}"),
+            (Some(cause), None) => {
+                let condition = Condition::bad(PARTIALLY_INVALID, HOSTNAME_CONFLICT, cause);
+                partially_invalid = Some(Condition { is_true: true, ..condition });
+            }
+        }
+
+        let partially_invalid = partially_invalid.filter(|_| accepted.is_true);
+        [accepted, self.resolved.clone()].into_iter().chain(partially_invalid).collect()
+    }
+}
+
 impl<C: Clone + PartialEq> Context<'_, C> {
-    /// The route's claims and status; no status if it names no Gateway of this controller.
+    /// The route's claims. Its status is filled in later; it has none if it names no Gateway of
+    /// this controller.
     pub(crate) fn offer(&self, expressions: &mut Expressions) -> (Offer<C>, Option<Value>) {
         let namespace = &self.route.metadata.namespace;
         let rules = Rules::of(self, expressions);
@@ -50,38 +124,34 @@ impl<C: Clone + PartialEq> Context<'_, C> {
                 Some(condition) => Err(condition),
                 None => self.attach(parent, (&id, listeners), &mut offer.references),
             };
+            let mut places = BTreeSet::new();
             let accepted = match attached {
                 Ok(attached) => {
                     for (listener, hosts) in attached {
                         offer.attached.insert((id.clone(), listener.name.clone()));
-                        self.claim(&mut offer, (&id, listener), &hosts, &rules);
+                        places.extend(self.claim(&mut offer, (&id, listener), &hosts, &rules));
                     }
                     Condition::good("Accepted")
                 }
                 Err(condition) => condition,
             };
 
-            let is_accepted = accepted.is_true;
-            let mut parent_conditions = Vec::from([accepted, rules.resolved.clone()]);
-            if is_accepted {
-                parent_conditions.extend(rules.partially_invalid.clone());
-            }
-            parents.push(json!({
-                "parentRef": parent_ref_json(parent),
-                "conditions": conditions(&parent_conditions, self.generation()),
-                "controllerName": GATEWAY_CONTROLLER,
-            }));
+            parents.push(ParentStatus {
+                reference: parent_ref_json(parent),
+                namespace: id.1.namespace,
+                places,
+                accepted,
+                resolved: rules.resolved.clone(),
+                partially_invalid: rules.partially_invalid.clone(),
+            });
         }
 
         if !offer.claims.is_empty() {
             offer.backends = rules.backends;
         }
-        let status = (!parents.is_empty()).then(|| json!({"parents": parents}));
+        let status = (!parents.is_empty()).then_some(Value::Null);
+        offer.route_status = RouteStatus { generation: self.route.metadata.generation, parents };
         (offer, status)
-    }
-
-    fn generation(&self) -> i64 {
-        self.route.metadata.generation
     }
 
     /// The listeners that a parent reference selects, or the condition that says why there are
@@ -155,26 +225,29 @@ impl<C: Clone + PartialEq> Context<'_, C> {
         hosts
     }
 
-    /// Claims hostnames at a listener's port, for the namespace of the listener's owner.
+    /// Claims hostnames at a listener's port, for the namespace of the listener's owner. Returns
+    /// the places at which the listener would serve them.
     fn claim(
         &self,
         offer: &mut Offer<C>,
         (owner, listener): (&Id, &Listener<C>),
         hosts: &BTreeSet<Box<str>>,
         rules: &Rules,
-    ) {
-        let Some(protocol) = listener.protocol else { return };
+    ) -> Vec<Place> {
+        let Some(protocol) = listener.protocol else { return Vec::new() };
         if listener.is_conflicted() {
-            return;
+            return Vec::new();
         }
 
         let port = (listener.address, (self.config.port(listener.port), protocol));
         let origin = self.route.metadata.origin();
 
+        let mut places = Vec::new();
         for host in hosts {
             let namespace = &owner.1.namespace;
             let gateway = self.cluster.gateway_of(owner);
-            let claimant = Claimant::new(host, (listener.port, protocol), namespace, gateway);
+            let claimant = Claimant::new(host, (listener.port, protocol), namespace, gateway)
+                .by(&self.route.metadata);
             offer.names.insert(claimant.clone(), origin.clone());
             if !listener.is_served {
                 continue;
@@ -190,11 +263,13 @@ impl<C: Clone + PartialEq> Context<'_, C> {
 
             // A route that is also attached to a public Gateway is public.
             let place = (host.clone(), port);
+            places.push(place.clone());
             let earlier = offer.claims.get(&place);
             if earlier.is_none_or(|it| it.terms.is_internal && !listener.is_internal) {
                 offer.claims.insert(place, claim);
             }
         }
+        places
     }
 }
 

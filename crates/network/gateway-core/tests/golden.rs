@@ -6,8 +6,8 @@
 //!
 //! Queries go to the address of the last `at ADDRESS`: `GET http://HOST/PATH`, `certificate NAME`,
 //! `clients NAME`, `connect tls 443 NAME`. `own ADDRESS…` restarts with addresses for single
-//! Gateways, `record` writes the record of hostnames, and `restart` restarts with the same objects.
-//! Results follow `=> `; `KNARR_BLESS=1` rewrites them.
+//! Gateways, `record` writes the record of hostnames, `hours N` advances the clock, and `restart`
+//! restarts with the same objects. Results follow `=> `; `KNARR_BLESS=1` rewrites them.
 
 use knarr_test_runner::{golden, test_path};
 

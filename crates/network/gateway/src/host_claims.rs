@@ -30,13 +30,18 @@ impl Recorder {
 
     /// Waits for one event and handles it. Cancel safe.
     pub(crate) async fn next(&mut self, model: &mut Model<KeyPair>) {
-        let is_wanted = self.writes.is_empty() && model.has_unrecorded_claims();
+        let now = knarr_os::clock::now();
+        let is_wanted = self.writes.is_empty() && model.has_unrecorded_claims(now);
         self.due = is_wanted.then(|| self.due.unwrap_or_else(|| Instant::now() + DELAY));
+        let hold_end = model.next_hold_end().filter(|end| *end > now);
+        let until_hold_end = hold_end.map(|end| end.duration_since(now).unsigned_abs());
+
         tokio::select! {
+            () = tokio::time::sleep(until_hold_end.unwrap_or_default()), if hold_end.is_some() => {}
             Some(_) = self.writes.join_next() => {}
             () = tokio::time::sleep_until(self.due.unwrap_or_else(Instant::now)), if is_wanted => {
                 self.due = None;
-                if let Some(request) = model.record() {
+                if let Some(request) = model.record(knarr_os::clock::now()) {
                     self.writes.spawn(write(self.client.clone(), request));
                 }
             }

@@ -15,7 +15,9 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{GroupResource, ObjectKey, Status};
 use knarr_apiserver_context_core::lookup::find;
+use knarr_apiserver_context_core::object::set;
 use knarr_apiserver_context_core::{Attributes, Context, Operation, authz, rbac};
+use knarr_ingress_annotations_core::RESTRICTED_AUTHOR;
 use knarr_json_core::Value;
 
 mod gateway_ports;
@@ -37,6 +39,35 @@ struct Violation {
     detail: String,
     /// The command with which an administrator allows it; `None` for a change of a setting.
     command: Option<String>,
+}
+
+/// Marks the objects with hostnames that a restricted author writes. The gateway decides who gets a
+/// released hostname long after that write, and knows no authors.
+pub(crate) fn admit(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &mut Value,
+) -> Result<(), Status> {
+    let has_hosts = matches!(
+        attributes.target(),
+        ("networking.k8s.io", "ingresses", _)
+            | (
+                grants::GATEWAY_API,
+                "gateways" | "listenersets" | "httproutes" | "grpcroutes" | "tlsroutes",
+                _
+            )
+    );
+    if !has_hosts || attributes.operation == Operation::Delete {
+        return Ok(());
+    }
+
+    // A write of the status claims no host, but must not remove the mark.
+    let is_marked = |old: &Value| old["metadata"]["annotations"].get(RESTRICTED_AUTHOR).is_some();
+    let needs_mark = attributes.subresource.is_empty() || attributes.old.is_some_and(is_marked);
+    if needs_mark && is_restricted(ctx, attributes) {
+        set(object, &["metadata", "annotations", RESTRICTED_AUTHOR], "true".into());
+    }
+    Ok(())
 }
 
 pub(crate) fn validate(

@@ -224,7 +224,8 @@ impl Ingress {
             };
             // A follower without a host has the seniority of its claim on the HTTP port.
             let claimed_port = if is_primary { port } else { http };
-            let claimant = Claimant::new(host, claimed_port, &self.metadata.namespace, None);
+            let claimant = Claimant::new(host, claimed_port, &self.metadata.namespace, None)
+                .by(&self.metadata);
 
             let is_served = if port == http {
                 review.traefik.serves_http()

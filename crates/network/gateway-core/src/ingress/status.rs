@@ -10,9 +10,10 @@ use knarr_kube_proxy_core::Key;
 
 use crate::auth_target::AuthProblem;
 use crate::cluster::Cluster;
+use crate::foreign_host::foreign_host;
 use crate::model::{Claim, Config, Offer, Role};
 use crate::router::{Port, Protocol, Router};
-use crate::shared_hosts::{SHARED_HOSTS, SharedHosts};
+use crate::shared_hosts::SharedHosts;
 use crate::table::HostTable;
 use crate::warning::Warning;
 
@@ -52,7 +53,8 @@ pub(crate) fn status<C>(
             is_served |= claim.role == Role::Primary || is_merged_canary;
         }
         if problem.is_none() {
-            problem = host_problem(host, claim, serving_table.map(|table| &**table), shared);
+            problem =
+                host_problem(host, claim, serving_table.map(|table| &**table), router, shared);
         }
     }
 
@@ -148,31 +150,19 @@ fn host_problem<C>(
     host: &str,
     claim: &Claim<C>,
     serving_table: Option<&HostTable<C>>,
+    router: &Router<C>,
     shared: &SharedHosts,
 ) -> Option<String> {
     let wildcard = if host.starts_with('.') { "*" } else { "" };
     match serving_table {
         _ if claim.role == Role::Canary => None,
         None if !host.is_empty() => {
-            Some(foreign_host(&format!("{wildcard}{host}"), &claim.claimant.namespace, shared))
+            Some(foreign_host(host, &claim.claimant.namespace, router, shared))
         }
         Some(table) if claim.terms.is_passthrough && !table.terms.is_passthrough => Some(format!(
             "ssl-passthrough is ignored for {wildcard}{host}: it would bypass the rules or access \
              restrictions of another object"
         )),
         _ => None,
-    }
-}
-
-/// Does not name the owner, which may be another tenant.
-fn foreign_host(host: &str, namespace: &str, shared: &SharedHosts) -> String {
-    let message = format!(
-        "The host {host} is not served: another namespace owns it; to share it, an administrator \
-         adds {host}=OWNER,{namespace} to the annotation {SHARED_HOSTS} of namespace kube-system"
-    );
-
-    match &shared.malformed {
-        Some((entry, reason)) => format!("{message}, whose entry {entry:?} is malformed: {reason}"),
-        None => message,
     }
 }

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use bytes::Bytes;
+use jiff::{SignedDuration, Timestamp};
 use knarr_gateway_core::{
     Check, Config, Denial, Kind, Model, NoRoute, PathStep, Place, Protocol, Replica, RequestHead,
     Router, SHARED_HOSTS, StatusUpdate, Topic, UrlRedirect, normalised,
@@ -57,6 +58,7 @@ pub struct Fixture {
     /// All watch events so far, to replay after a restart.
     history: Vec<(Kind, Change)>,
     record: Option<Change>,
+    now: Timestamp,
 }
 
 pub fn key_pair(certificate: &[u8], _: &[u8]) -> Result<String, String> {
@@ -202,6 +204,7 @@ impl Fixture {
             ages: BTreeMap::new(),
             history: Vec::new(),
             record: None,
+            now: "2026-01-01T00:00:00Z".parse().unwrap(),
         }
     }
 
@@ -210,6 +213,10 @@ impl Fixture {
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         match verb {
             "record" => self.record(rest),
+            "hours" => {
+                self.now += SignedDuration::from_hours(rest.parse().unwrap());
+                format!("=> record is due: {}\n", self.model.next_hold_end().unwrap() <= self.now)
+            }
             "restart" => {
                 self.restart();
                 String::new()
@@ -255,7 +262,7 @@ impl Fixture {
     /// Writes the record of hostnames: this gateway's own, or the given lines as another gateway's.
     fn record(&mut self, lines: &str) -> String {
         let map = match lines {
-            "" => self.model.record().and_then(|request| request.body),
+            "" => self.model.record(self.now).and_then(|request| request.body),
             _ => {
                 Some(json!({"metadata": {"namespace": "kube-system", "name": "gateway-hostnames"},
                 "data": {"claims": lines.replace(", ", "\n")}}))
