@@ -49,6 +49,35 @@ pub fn world_of(ingresses: &[(&str, Value)]) -> Fixture {
 pub const SERVED: &str = "a/web:80 (no such port)";
 
 #[test]
+fn credentials_are_not_asked_for_over_http_where_the_host_has_tls() {
+    let basic = [("auth-type", "basic"), ("auth-secret", "users")];
+    let external = [("auth-url", "http://sso/auth")];
+    let opted_out = [basic[0], basic[1], ("ssl-redirect", "false")];
+
+    for (annotations, has_tls, is_redirected) in [
+        (&basic[..], true, true),
+        (&external, true, true),
+        (&basic, false, false),
+        (&opted_out, true, false),
+        (&[], true, false),
+    ] {
+        let mut world = Fixture::new();
+        world.line("class knarr knarr.io/gateway");
+        world.line("service a/sso [{port: 80}]");
+        // u:{SHA} with the hash of "p".
+        world.line("credentials a/users {auth: dTp7U0hBfVVXdVhnL3lsRit5OUhRWk5vdEZsTVFzWmRWaz0=}");
+        let mut spec = ingress("h", &["/"], annotations);
+        spec["ingressClassName"] = "knarr".into();
+        let status =
+            world.line(&format!("ingress a/i {}", if has_tls { with_tls(spec) } else { spec }));
+        assert!(!status.contains("Not served"), "{status}");
+
+        let answer = world.line("GET http://h/");
+        assert_eq!(answer.contains("308"), is_redirected, "{annotations:?}: {answer}");
+    }
+}
+
+#[test]
 fn plain_http_does_not_bypass_client_certificate_checks() {
     let challenge = "/.well-known/acme-challenge/t";
     let with_mode = |mode: &str| {

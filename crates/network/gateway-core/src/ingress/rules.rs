@@ -104,7 +104,7 @@ impl<'a> Rules<'a> {
             has_hsts: settings.hsts.unwrap_or(is_nginx),
             redirects: chain.redirects,
             access: access(chain.sources),
-            https_redirect: https_redirect(settings, ingress.class(), &checks),
+            https_redirect: https_redirect(review, ingress.class(), &checks),
             checks,
             canary: review.is_canary.then(|| Arc::new(canary(settings, lookup))),
             transport: (transport != Transport::default()).then(|| Arc::new(transport)),
@@ -212,11 +212,17 @@ fn transport_limits(settings: &Settings, is_nginx: bool) -> Transport {
     }
 }
 
-/// When to redirect to HTTPS. Only the class `nginx` and TLS passthrough redirect by default; other
-/// Ingresses are served over both HTTP and HTTPS.
-fn https_redirect(settings: &Settings, class: &str, checks: &[Arc<Check>]) -> HttpsRedirect {
+/// When to redirect to HTTPS. The class `nginx`, TLS passthrough and authentication redirect by
+/// default. Other Ingresses do not, which would loop behind a proxy that ends TLS.
+fn https_redirect(review: &Review, class: &str, checks: &[Arc<Check>]) -> HttpsRedirect {
+    let settings = &review.settings;
     let needs_certificate = checks.iter().any(|check| check.requires_certificate());
-    let by_default = class == "nginx" || settings.ssl_passthrough == Some(true);
+    let asks_for_credentials =
+        checks.iter().any(|check| matches!(**check, Check::Basic(_) | Check::External(_)));
+
+    let by_default = class == "nginx"
+        || settings.ssl_passthrough == Some(true)
+        || (asks_for_credentials && review.traefik.serves_https());
     match settings.ssl_redirect.unwrap_or(by_default) {
         _ if needs_certificate || settings.force_ssl_redirect == Some(true) => {
             HttpsRedirect::Always
