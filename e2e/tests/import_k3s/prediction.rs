@@ -28,6 +28,26 @@ fn write(machine: &Machine, name: &str, text: &str) {
 }
 
 #[test]
+fn import_that_would_lose_a_protection_fails() {
+    alone(|machine| {
+        let mut values = values(machine);
+        values.extend(encode(
+            "/registry/configmaps/default/ingress-nginx-controller: {apiVersion: v1, \
+             kind: ConfigMap, metadata: {name: ingress-nginx-controller, namespace: default}, \
+             data: {whitelist-source-range: 192.0.2.0/24}}",
+        ));
+        build_from(machine, &values);
+
+        let import = format!("{IMPORT} --ingress-classes nginx --yes");
+        let outcome = machine.knarr(&import);
+        let lost = subjects(&outcome.out, "Will lose a protection");
+        assert_eq!(lost, ["ConfigMap default/ingress-nginx-controller"], "{outcome}");
+        assert!(outcome.failure().contains("nothing was written"));
+        machine.knarr(&format!("{import} --allow-unprotected")).success();
+    });
+}
+
+#[test]
 fn dry_run_lists_failing_settings_manifests_pods_and_ingresses() {
     alone(|machine| {
         let mut values = values(machine);

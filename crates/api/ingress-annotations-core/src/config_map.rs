@@ -1,5 +1,5 @@
 //! Finds the settings in ingress-nginx's ConfigMap that protect sites, or that limit HSTS. The
-//! gateway does not read that ConfigMap.
+//! gateway implements none of them, and refuses an Ingress that relies on one to restrict access.
 
 use alloc::format;
 use alloc::string::String;
@@ -7,10 +7,31 @@ use alloc::vec::Vec;
 
 use knarr_json_core::Value;
 
+use crate::{NGINX, OLD_PREFIX};
+
 /// The ConfigMap's name in ingress-nginx's manifests and Helm chart.
 pub const CONFIG_MAP: &str = "ingress-nginx-controller";
 
+/// The usual namespaces of that ConfigMap. One in a tenant's namespace must not stop other sites.
+pub const CONFIG_MAP_NAMESPACES: [&str; 3] = ["ingress-nginx", "ingress", "kube-system"];
+
 const FORWARDING_KEYS: &str = "use-forwarded-headers enable-real-ip";
+
+/// The keys that restrict access, and the annotations that replace them for one Ingress.
+const RESTRICTIONS: [(&str, &str); 5] = [
+    ("global-auth-url", "auth-url enable-global-auth=false"),
+    (
+        "whitelist-source-range allowlist-source-range",
+        "allowlist-source-range whitelist-source-range",
+    ),
+    ("denylist-source-range block-cidrs", "denylist-source-range"),
+    ("force-ssl-redirect", "force-ssl-redirect"),
+    (
+        "enable-modsecurity enable-owasp-modsecurity-crs modsecurity-snippet block-user-agents \
+         block-referers server-snippet location-snippet bind-address",
+        "",
+    ),
+];
 
 /// Keys, and the remedy if one is set.
 const PROTECTIONS: [(&str, &str); 12] = [
@@ -44,12 +65,13 @@ const PROTECTIONS: [(&str, &str); 12] = [
     ),
     (
         "bind-address ssl-protocols ssl-reject-handshake",
-        "the gateway accepts TLS 1.2 and 1.3 for any name, on all addresses",
+        "the gateway accepts TLS 1.2 and 1.3 for any name, on all addresses; check whether a site \
+         relies on it",
     ),
 ];
 
 /// A setting of the ConfigMap that the gateway ignores.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnhonouredSetting {
     key: &'static str,
     remedy: &'static str,
@@ -59,6 +81,36 @@ impl UnhonouredSetting {
     /// The warning, with the remedy.
     pub fn message(&self) -> String {
         format!("knarr ignores {} in ingress-nginx's ConfigMap: {}", self.key, self.remedy)
+    }
+
+    /// Whether it restricts access, so that the gateway refuses the Ingresses that rely on it.
+    pub fn restricts_access(&self) -> bool {
+        self.replacements().is_some()
+    }
+
+    /// Why an Ingress is refused, given the values of its annotations by key.
+    pub fn refusal<'a>(&self, annotation: impl Fn(&str) -> Option<&'a str>) -> Option<String> {
+        let is_set = |replacement: &str| {
+            let (name, required) = replacement.split_once('=').unwrap_or((replacement, ""));
+            let value =
+                [NGINX, OLD_PREFIX].iter().find_map(|it| annotation(&format!("{it}{name}")));
+            let value = value.unwrap_or_default().trim();
+            !value.is_empty() && (required.is_empty() || value == required)
+        };
+
+        let Self { key, remedy } = self;
+        let is_replaced = self.replacements()?.split_whitespace().any(is_set);
+        (!is_replaced).then(|| {
+            format!(
+                "it relies on {key} in ingress-nginx's ConfigMap, which knarr does not implement: \
+                 {remedy}, and then remove that key"
+            )
+        })
+    }
+
+    fn replacements(&self) -> Option<&'static str> {
+        let has_key = |keys: &str| keys.split(' ').any(|key| key == self.key);
+        RESTRICTIONS.into_iter().find(|(keys, _)| has_key(keys)).map(|(_, it)| it)
     }
 
     /// Whether it weakens HSTS, so that ignoring it loses no protection.

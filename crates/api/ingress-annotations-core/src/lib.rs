@@ -24,7 +24,7 @@ use core::net::IpAddr;
 
 use knarr_json_core::Value;
 
-pub use config_map::{CONFIG_MAP, UnhonouredSetting, unhonoured_settings};
+pub use config_map::{CONFIG_MAP, CONFIG_MAP_NAMESPACES, UnhonouredSetting, unhonoured_settings};
 use knarr_api_core::Resource;
 use knarr_api_core::ip::{Cidr, Family};
 pub use settings::{BackendProtocol, NGINX, Settings, VerifyClient};

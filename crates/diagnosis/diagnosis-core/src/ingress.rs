@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 use knarr_api_core::ObjectKey;
 use knarr_gateway_core::{ResponseFault, SHARED_HOSTS, SharedHosts};
 use knarr_ingress_annotations_core::{
-    CLASS, CONFIG_MAP, DEFAULT_CERTIFICATE, INGRESS_CLASSES, INGRESSES, RESTRICTED_AUTHOR, Review,
-    class, is_served, unhonoured_settings,
+    CLASS, CONFIG_MAP, CONFIG_MAP_NAMESPACES, DEFAULT_CERTIFICATE, INGRESS_CLASSES, INGRESSES,
+    RESTRICTED_AUTHOR, Review, UnhonouredSetting, class, is_served, unhonoured_settings,
 };
 use knarr_views_core::{HTTPIngressPath, IngressClass};
 
@@ -94,9 +94,13 @@ fn summarize(
     cluster: &Snapshot,
 ) -> Option<Finding> {
     let review = Review::of(ingress.tree);
-    let reported_refusal = gateway_refusal(ingress, cluster);
+    let settings = nginx_settings(ingress, cluster);
+    let metadata = ingress.metadata();
+    let lost_restriction =
+        settings.iter().find_map(|it| it.refusal(|key| metadata.annotation(key)));
+    let refusal = lost_restriction.as_deref().or(gateway_refusal(ingress, cluster));
     // The review's own refusal is added below.
-    let refusal = if review.is_refused() { None } else { reported_refusal };
+    let refusal = refusal.filter(|_| !review.is_refused());
     causes.extend(refusal.map(|it| Finding::new(Code::InvalidAnnotation, it)));
 
     let is_unexplained = causes.iter().all(|it| it.is_suspicion) && !review.is_refused();
@@ -106,7 +110,9 @@ fn summarize(
         causes.push(Finding::new(Code::AddressPending, message).remedy(remedy));
     }
 
-    let lost = lost_protections(ingress, cluster);
+    // The gateway's HSTS policy is the stricter one.
+    let lost = settings.iter().filter(|it| !it.limits_hsts() && !it.restricts_access());
+    let lost = Vec::from_iter(lost.map(|it| Finding::new(Code::SettingIgnored, it.message())));
     let summary = if review.is_refused() || refusal.is_some() {
         "is not served"
     } else if !causes.is_empty() {
@@ -128,12 +134,14 @@ fn summarize(
         .if_caused()
 }
 
-/// The gateway's Event about a rejected `auth-url` or Middleware, which only the gateway can
-/// detect. The Event applies until the Ingress gets an address.
+/// The gateway's Event about a rejected `auth-url`, Middleware or ConfigMap, which only the gateway
+/// can detect. The Event applies until the Ingress gets an address.
 fn gateway_refusal<'a>(ingress: &Object<'_>, cluster: &'a Snapshot) -> Option<&'a str> {
     let why = events::newest(ingress, &["NotServed"], cluster)?.strip_prefix("Not served: ")?;
     // An Event has no field for the cause besides its message.
-    let is_unchecked = why.starts_with("auth-url: ") || why.starts_with("router.middlewares: ");
+    let is_unchecked = ["auth-url: ", "router.middlewares: ", "it relies on "]
+        .iter()
+        .any(|it| why.starts_with(it));
     (is_unchecked && !has_address(ingress)).then_some(why)
 }
 
@@ -165,16 +173,11 @@ fn names_tls_secret(ingress: &Object<'_>, host: &str) -> bool {
 }
 
 /// The settings in ingress-nginx's ConfigMap that would protect an Ingress of its class.
-fn lost_protections(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
-    let namespaces = ["ingress-nginx", "kube-system"].into_iter();
+fn nginx_settings(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<UnhonouredSetting> {
+    let namespaces = CONFIG_MAP_NAMESPACES.into_iter();
     let namespaces = namespaces.filter(|_| class(ingress.tree) == "nginx");
     let maps = namespaces.filter_map(|namespace| cluster.find(CONFIG_MAPS, namespace, CONFIG_MAP));
-    let settings = maps.flat_map(|map| unhonoured_settings(map.tree));
-    // The gateway's HSTS policy is the stricter one.
-    settings
-        .filter(|setting| !setting.limits_hsts())
-        .map(|setting| Finding::new(Code::SettingIgnored, setting.message()))
-        .collect()
+    maps.flat_map(|map| unhonoured_settings(map.tree)).collect()
 }
 
 pub(crate) fn has_address(ingress: &Object<'_>) -> bool {

@@ -10,7 +10,10 @@ use core::net::IpAddr;
 
 use knarr_api_core::Resource;
 use knarr_api_core::names::GATEWAY_CONTROLLER;
-use knarr_ingress_annotations_core::{SERVED_CLASS, is_token};
+use knarr_ingress_annotations_core::{
+    CONFIG_MAP_NAMESPACES, SERVED_CLASS, UnhonouredSetting, is_token, unhonoured_settings,
+};
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::gateway_service::Published;
 use knarr_kube_proxy_core::{Key, Services};
 use knarr_network_api_core::autoscaling::Autoscaler;
@@ -193,11 +196,13 @@ struct RawClass {
 }
 
 /// An IngressClass or GatewayClass.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Class {
     /// Its generation, if it belongs to this controller.
     pub(crate) own_generation: Option<i64>,
     pub(crate) has_parameters: bool,
+    /// For a class of ingress-nginx, the namespaces that may have its ConfigMap.
+    pub(crate) nginx_namespaces: Vec<String>,
 }
 
 impl Class {
@@ -205,9 +210,18 @@ impl Class {
         let names = [spec.controller, spec.controller_name];
         let is_ours = names.iter().any(|name| name == GATEWAY_CONTROLLER)
             || names[1].is_empty() && metadata.annotations.contains_key(SERVED_CLASS);
+
+        let mut nginx_namespaces = Vec::new();
+        if is_ours && (metadata.name == "nginx" || names[0].contains("ingress-nginx")) {
+            nginx_namespaces.extend(CONFIG_MAP_NAMESPACES.map(String::from));
+            let of_chart = metadata.annotations.get("meta.helm.sh/release-namespace");
+            nginx_namespaces.extend(of_chart.filter(|it| !nginx_namespaces.contains(it)).cloned());
+        }
+
         Self {
             own_generation: is_ours.then_some(metadata.generation),
             has_parameters: spec.parameters_ref.is_some(),
+            nginx_namespaces,
         }
     }
 }
@@ -249,8 +263,16 @@ pub(crate) struct NamespaceAnnotations {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ConfigMap {
+    metadata: ConfigMapMetadata,
     #[serde(deserialize_with = "or_default")]
     data: BTreeMap<String, String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ConfigMapMetadata {
+    name: String,
+    labels: Value,
 }
 
 /// The largest ConfigMap of headers, in bytes.
@@ -263,10 +285,12 @@ pub(crate) struct ConfigData {
     authorities: Option<Box<str>>,
     /// All entries, if they are valid headers.
     pub(crate) headers: Option<Headers>,
+    /// The settings that restrict access, if it is ingress-nginx's.
+    pub(crate) restrictions: Vec<UnhonouredSetting>,
 }
 
 impl ConfigData {
-    fn new(ConfigMap { data }: ConfigMap, has_certificate: HasCertificate) -> Self {
+    fn new(ConfigMap { metadata, data }: ConfigMap, has_certificate: HasCertificate) -> Self {
         let text = data.get("ca.crt").filter(|text| has_certificate(text));
         // End with a newline, because other certificates may be appended.
         let authorities = text.map(|text| format!("{}\n", text.trim_end()).into());
@@ -276,7 +300,13 @@ impl ConfigData {
                 is_token(name) && !is_framing(name) && !value.trim().contains(char::is_control);
             is_valid.then(|| (name.as_str().into(), value.trim().into()))
         });
-        Self { authorities, headers: (size <= MAX_HEADERS).then(|| headers.collect()).flatten() }
+        let headers = (size <= MAX_HEADERS).then(|| headers.collect()).flatten();
+
+        let ConfigMapMetadata { name, labels } = metadata;
+        let map = json!({"metadata": {"name": name, "labels": labels}, "data": data});
+        let mut restrictions = unhonoured_settings(&map);
+        restrictions.retain(UnhonouredSetting::restricts_access);
+        Self { authorities, headers, restrictions }
     }
 }
 
@@ -476,6 +506,12 @@ impl<C: Clone + PartialEq> Cluster<C> {
     /// Whether a class is this gateway's.
     pub(crate) fn is_own_class(&self, kind: Kind, name: &str) -> bool {
         self.class(kind, name).is_some_and(|class| class.own_generation.is_some())
+    }
+
+    /// The served IngressClasses of ingress-nginx.
+    pub(crate) fn nginx_classes(&self) -> impl Iterator<Item = (&Key, &Class)> {
+        let classes = self.classes.get(&Kind::IngressClass).into_iter().flat_map(Objects::iter);
+        classes.filter(|(_, class)| !class.nginx_namespaces.is_empty())
     }
 
     pub(crate) fn class(&self, kind: Kind, name: &str) -> Option<&Class> {

@@ -245,6 +245,7 @@ impl<C: Clone + PartialEq> Model<C> {
             self.track_settings(kind, &key);
             match kind {
                 Kind::EndpointSlice => self.resolve(&key),
+                Kind::ConfigMap => self.track_config_map(key),
                 Kind::Node => self.are_clients_outdated = true,
                 Kind::Autoscaler => self.track_autoscaler(&key),
                 Kind::Service => {
@@ -299,7 +300,7 @@ impl<C: Clone + PartialEq> Model<C> {
             custom.filter(|(kind, _)| classes::is_served(*kind, &self.cluster.definitions));
         let kinds = Kind::BUILT_IN.into_iter().chain(served).map(|(kind, _)| kind);
         let kinds = kinds.chain(self.referenced.iter().copied());
-        kinds.chain(self.needs_authorities().then_some(Kind::ConfigMap))
+        kinds.chain(self.needs_config_maps().then_some(Kind::ConfigMap))
     }
 
     /// Whether the object of a [`crate::RouteName`] existed at the last [`Model::router`].
@@ -314,11 +315,12 @@ impl<C: Clone + PartialEq> Model<C> {
         self.owners.is_synced() && self.kinds().all(|kind| self.cluster.is_synced(kind))
     }
 
-    /// Whether ConfigMaps must be watched: only BackendTLSPolicies and Gateways with client
-    /// validation refer to them.
-    fn needs_authorities(&self) -> bool {
+    /// Whether ConfigMaps must be watched: for BackendTLSPolicies, Gateways with client validation
+    /// and the classes of ingress-nginx.
+    fn needs_config_maps(&self) -> bool {
         let mut gateways = self.cluster.gateways.iter();
         !self.cluster.policies.is_empty()
+            || self.cluster.nginx_classes().next().is_some()
             || gateways.any(|(_, gateway)| clients::has_authorities(gateway))
     }
 

@@ -106,8 +106,12 @@ impl<T: PartialEq> Objects<T> {
     }
 
     pub(crate) fn of_namespace(&self, namespace: &str) -> impl Iterator<Item = &T> {
+        self.entries_of(namespace).map(|(_, object)| object)
+    }
+
+    pub(crate) fn entries_of(&self, namespace: &str) -> impl Iterator<Item = (&Key, &T)> {
         let objects = self.rows.range(Key::new(namespace, "")..);
         let is_in_namespace = move |(key, _): &(&Key, &T)| key.namespace == namespace;
-        objects.take_while(is_in_namespace).map(|(_, object)| object)
+        objects.take_while(is_in_namespace)
     }
 }

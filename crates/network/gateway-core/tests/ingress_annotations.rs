@@ -49,6 +49,30 @@ pub fn world_of(ingresses: &[(&str, Value)]) -> Fixture {
 pub const SERVED: &str = "a/web:80 (no such port)";
 
 #[test]
+fn ingress_that_relies_on_a_restriction_in_the_config_map_of_nginx_is_refused() {
+    let own_list = [("allowlist-source-range", "0.0.0.0/0")];
+    let mut world =
+        world_of(&[("a", ingress("open", &["/"], &[])), ("a", ingress("own", &["/"], &own_list))]);
+    let served = format!("=> {SERVED}\n");
+    let restricted = "ingress-nginx-controller {whitelist-source-range: 192.0.2.0/24}";
+
+    // Neither a tenant's ConfigMap nor a setting for something else stops a site.
+    world.line(&format!("configmap b/{restricted}"));
+    world.line("configmap ingress-nginx/ingress-nginx-controller {proxy-body-size: 1m}");
+    assert_eq!(world.line("GET http://open/"), served);
+
+    let statuses = world.line(&format!("configmap ingress-nginx/{restricted}"));
+    assert!(statuses.contains("Not served: it relies on whitelist-source-range"), "{statuses}");
+    assert!(world.line("GET http://open/").contains("503"));
+    assert_eq!(world.line("GET http://own/"), served);
+    world.line("restart");
+    assert!(world.line("GET http://open/").contains("503"));
+
+    world.line("delete configmap ingress-nginx/ingress-nginx-controller");
+    assert_eq!(world.line("GET http://open/"), served);
+}
+
+#[test]
 fn credentials_are_not_asked_for_over_http_where_the_host_has_tls() {
     let basic = [("auth-type", "basic"), ("auth-secret", "users")];
     let external = [("auth-url", "http://sso/auth")];

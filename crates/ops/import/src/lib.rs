@@ -76,6 +76,9 @@ struct K3sFlags {
     /// Namespaces, PersistentVolumes and claims are never left out.
     #[arg(long)]
     skip_unreadable: bool,
+    /// Import even if a site would lose a protection of Traefik or ingress-nginx.
+    #[arg(long)]
+    allow_unprotected: bool,
     /// Data directory to create the cluster in; it must not hold one yet.
     #[arg(long, default_value = "/var/lib/knarr", value_name = "DIR")]
     data_dir: PathBuf,
@@ -137,6 +140,12 @@ pub fn run(flags: ImportFlags, mut root: Command) -> Result<(), Fatal> {
     );
     findings.add(Section::Notes, (version != UNRECORDED).then_some(note));
     prediction::predict(&root, &plan, &datastore, version, &mut findings);
+    if findings.has(Section::Unprotected) && !flags.allow_unprotected {
+        println!("{findings}");
+        let message = "a site would lose a protection, so nothing was written; replace each one \
+                       and remove its setting in k3s, or use --allow-unprotected";
+        return Err(Fatal(message.to_owned()));
+    }
 
     if flags.confirm.confirm(&format!("{store}{findings}"), Unattended::Refuse)? {
         new_store::begin(&flags.data_dir, "import k3s")?;

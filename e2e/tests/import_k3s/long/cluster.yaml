@@ -51,7 +51,7 @@ items:
     name: ingress-nginx-controller
     namespace: kube-system
     labels: &nginx {app.kubernetes.io/name: ingress-nginx, app.kubernetes.io/component: controller}
-  data: {whitelist-source-range: 10.0.0.0/8}
+  data: {hide-headers: Server}
 - apiVersion: apps/v1
   kind: Deployment
   metadata: {name: ingress-nginx-controller, namespace: kube-system, labels: *nginx}

@@ -201,7 +201,7 @@ fn dry_run_on_the_state_of_upstream_equals_the_result() {
         let control_plane = start_upstream(machine);
         create_objects(machine);
         let objects = machine.json("get pods,deployments,daemonsets,statefulsets,jobs -A -l app");
-        let import = format!("{IMPORT} --ingress-classes nginx");
+        let import = format!("{IMPORT} --ingress-classes nginx --allow-unprotected");
         // etcd writes its file some time after it has acknowledged a write.
         let running = eventually_some(PATIENCE, "etcd's file has the last writes", || {
             let report = machine.knarr(&format!("{import} --dry-run")).success();

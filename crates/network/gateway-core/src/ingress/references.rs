@@ -6,6 +6,7 @@
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 
 use knarr_ingress_annotations_core::{Reference, Review};
 use knarr_kube_proxy_core::{Key, ServiceType};
@@ -61,6 +62,22 @@ impl<'a, C: Clone + PartialEq> Lookup<'a, C> {
         if warnings.len() < MAX_WARNINGS && !warnings.contains(&warning) {
             warnings.push(warning);
         }
+    }
+
+    /// Why the Ingress would lose a restriction that ingress-nginx's ConfigMap has for its class.
+    pub(super) fn lost_restrictions(&mut self, class: &str) -> Vec<String> {
+        let Self { cluster, metadata, .. } = *self;
+        let class = cluster.class(Kind::IngressClass, class);
+        let namespaces = class.into_iter().flat_map(|class| &class.nginx_namespaces);
+        let maps = namespaces.flat_map(|namespace| cluster.config_maps.entries_of(namespace));
+        let annotation = |key: &str| metadata.annotations.get(key).map(String::as_str);
+
+        let mut causes = Vec::new();
+        for (key, map) in maps.filter(|(_, map)| !map.restrictions.is_empty()) {
+            self.offer.references.insert((Kind::ConfigMap, key.clone()));
+            causes.extend(map.restrictions.iter().filter_map(|it| it.refusal(annotation)));
+        }
+        causes
     }
 
     pub(super) fn permit(&mut self, (group, kind): (&str, &str), key: Key) -> Result<Key, String> {

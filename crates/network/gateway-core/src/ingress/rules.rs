@@ -75,6 +75,7 @@ impl<'a> Rules<'a> {
             errors.push(format!("proxy-ssl-secret: {why}"));
             None
         });
+        errors.extend(lookup.lost_restrictions(ingress.class()));
         if ingress.has_too_many_hosts() {
             errors.push("its rules times its TLS hosts exceed 4096 × 4096; split it".into());
         }

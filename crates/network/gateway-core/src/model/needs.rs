@@ -3,6 +3,7 @@
 
 use alloc::borrow::Cow;
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 
 use knarr_acme_core::Demand;
 use knarr_json_core::Value;
@@ -63,6 +64,18 @@ impl<C: Clone + PartialEq> Model<C> {
         });
         self.expressions.set(&(Kind::Middleware, key.clone()), texts);
         self.touch_middleware(&key);
+    }
+
+    /// Queues the objects that refer to a changed ConfigMap, or that it now restricts.
+    pub(super) fn track_config_map(&mut self, key: Key) {
+        if self.cluster.config_maps.get(&key).is_some_and(|map| !map.restrictions.is_empty()) {
+            let classes = self.cluster.nginx_classes();
+            let classes = classes.filter(|(_, it)| it.nginx_namespaces.contains(&key.namespace));
+            for class in Vec::from_iter(classes.map(|(class, _)| class.clone())) {
+                self.touch(&(Kind::IngressClass, class));
+            }
+        }
+        self.touch(&(Kind::ConfigMap, key));
     }
 
     fn touch_middleware(&mut self, key: &Key) {

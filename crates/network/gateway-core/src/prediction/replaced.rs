@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_ingress_annotations_core::{Review, class, unhonoured_settings};
+use knarr_ingress_annotations_core::{CONFIG_MAP_NAMESPACES, Review, class, unhonoured_settings};
 use knarr_json_core::Value;
 
 use super::{Effect, PredictionSettings, Problem, group, is, items, text};
@@ -41,6 +41,7 @@ fn of_object<C>(
         return problems;
     }
 
+    let is_read = CONFIG_MAP_NAMESPACES.contains(&text(object, "/metadata/namespace"));
     let has_proxies = !settings.config.trusted_proxies.is_empty();
     for setting in unhonoured_settings(object) {
         let is_remedied = has_proxies && setting.needs_trusted_proxies();
@@ -53,6 +54,8 @@ fn of_object<C>(
             (Effect::Warning, format!("with --ingress-classes nginx, {message}"))
         } else if setting.limits_hsts() {
             (Effect::Warning, message)
+        } else if is_read && let Some(cause) = setting.refusal(|_| None) {
+            (Effect::NotServed, format!("an Ingress of its class is refused if {cause}"))
         } else {
             (Effect::LosesProtection, message)
         };

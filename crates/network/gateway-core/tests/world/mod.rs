@@ -14,7 +14,7 @@ use knarr_gateway_core::{
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Change;
 
-const KINDS: [(&str, Kind); 23] = [
+const KINDS: [(&str, Kind); 24] = [
     ("node", Kind::Node),
     ("middleware", Kind::Middleware),
     ("oldmiddleware", Kind::LegacyMiddleware),
@@ -25,6 +25,7 @@ const KINDS: [(&str, Kind); 23] = [
     ("slice", Kind::EndpointSlice),
     ("secret", Kind::Secret),
     ("ca", Kind::ConfigMap),
+    ("configmap", Kind::ConfigMap),
     ("namespace", Kind::Namespace),
     ("grant", Kind::ReferenceGrant),
     ("class", Kind::IngressClass),
@@ -84,6 +85,7 @@ fn object(kind: Kind, name: &str, rest: &str) -> Value {
         Kind::Node => json!({"status": {"addresses": [{"type": "InternalIP", "address": rest}]}}),
         Kind::Secret => json!({"data": {"tls.crt": rest}}),
         Kind::Credentials => json!({"data": yaml()}),
+        Kind::ConfigMap if rest.starts_with('{') => json!({"data": yaml()}),
         Kind::ConfigMap => json!({"data": {"ca.crt": rest}}),
         Kind::Namespace if !rest.starts_with('{') => {
             json!({"metadata": {"annotations": {SHARED_HOSTS: rest}}})
