@@ -24,7 +24,7 @@ use core::net::IpAddr;
 
 use knarr_json_core::Value;
 
-pub use config_map::{CONFIG_MAP, UnhonouredSetting, unhonoured_settings};
+pub use config_map::{CONFIG_MAP, CONFIG_MAP_NAMESPACES, UnhonouredSetting, unhonoured_settings};
 use knarr_api_core::Resource;
 use knarr_api_core::ip::{Cidr, Family};
 pub use settings::{BackendProtocol, NGINX, Settings, VerifyClient};
@@ -44,6 +44,9 @@ pub const IGNORE: &str = "network.knarr.io/ignore-annotations";
 pub const CLASS: &str = "kubernetes.io/ingress.class";
 /// Marks an IngressClass that the gateway serves because of `--ingress-classes`.
 pub const SERVED_CLASS: &str = "network.knarr.io/served-class";
+/// Marks an Ingress, a Gateway, a ListenerSet or a route that was written by a user who may not do
+/// so in `kube-system`. Admission sets it, and the gateway gives such an object no held hostname.
+pub const RESTRICTED_AUTHOR: &str = "network.knarr.io/restricted-author";
 /// The annotation of the Service `kube-system/gateway` that is `true` while the gateway has a
 /// default certificate.
 pub const DEFAULT_CERTIFICATE: &str = "network.knarr.io/default-certificate";

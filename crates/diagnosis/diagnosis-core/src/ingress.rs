@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 use knarr_api_core::ObjectKey;
 use knarr_gateway_core::{ResponseFault, SHARED_HOSTS, SharedHosts};
 use knarr_ingress_annotations_core::{
-    CLASS, CONFIG_MAP, DEFAULT_CERTIFICATE, INGRESS_CLASSES, INGRESSES, Review, class, is_served,
-    unhonoured_settings,
+    CLASS, CONFIG_MAP, CONFIG_MAP_NAMESPACES, DEFAULT_CERTIFICATE, INGRESS_CLASSES, INGRESSES,
+    RESTRICTED_AUTHOR, Review, UnhonouredSetting, class, is_served, unhonoured_settings,
 };
 use knarr_views_core::{HTTPIngressPath, IngressClass};
 
@@ -94,9 +94,13 @@ fn summarize(
     cluster: &Snapshot,
 ) -> Option<Finding> {
     let review = Review::of(ingress.tree);
-    let reported_refusal = gateway_refusal(ingress, cluster);
+    let settings = nginx_settings(ingress, cluster);
+    let metadata = ingress.metadata();
+    let lost_restriction =
+        settings.iter().find_map(|it| it.refusal(|key| metadata.annotation(key)));
+    let refusal = lost_restriction.as_deref().or(gateway_refusal(ingress, cluster));
     // The review's own refusal is added below.
-    let refusal = if review.is_refused() { None } else { reported_refusal };
+    let refusal = refusal.filter(|_| !review.is_refused());
     causes.extend(refusal.map(|it| Finding::new(Code::InvalidAnnotation, it)));
 
     let is_unexplained = causes.iter().all(|it| it.is_suspicion) && !review.is_refused();
@@ -106,7 +110,9 @@ fn summarize(
         causes.push(Finding::new(Code::AddressPending, message).remedy(remedy));
     }
 
-    let lost = lost_protections(ingress, cluster);
+    // The gateway's HSTS policy is the stricter one.
+    let lost = settings.iter().filter(|it| !it.limits_hsts() && !it.restricts_access());
+    let lost = Vec::from_iter(lost.map(|it| Finding::new(Code::SettingIgnored, it.message())));
     let summary = if review.is_refused() || refusal.is_some() {
         "is not served"
     } else if !causes.is_empty() {
@@ -128,12 +134,14 @@ fn summarize(
         .if_caused()
 }
 
-/// The gateway's Event about a rejected `auth-url` or Middleware, which only the gateway can
-/// detect. The Event applies until the Ingress gets an address.
+/// The gateway's Event about a rejected `auth-url`, Middleware or ConfigMap, which only the gateway
+/// can detect. The Event applies until the Ingress gets an address.
 fn gateway_refusal<'a>(ingress: &Object<'_>, cluster: &'a Snapshot) -> Option<&'a str> {
     let why = events::newest(ingress, &["NotServed"], cluster)?.strip_prefix("Not served: ")?;
     // An Event has no field for the cause besides its message.
-    let is_unchecked = why.starts_with("auth-url: ") || why.starts_with("router.middlewares: ");
+    let is_unchecked = ["auth-url: ", "router.middlewares: ", "it relies on "]
+        .iter()
+        .any(|it| why.starts_with(it));
     (is_unchecked && !has_address(ingress)).then_some(why)
 }
 
@@ -165,16 +173,11 @@ fn names_tls_secret(ingress: &Object<'_>, host: &str) -> bool {
 }
 
 /// The settings in ingress-nginx's ConfigMap that would protect an Ingress of its class.
-fn lost_protections(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
-    let namespaces = ["ingress-nginx", "kube-system"].into_iter();
+fn nginx_settings(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<UnhonouredSetting> {
+    let namespaces = CONFIG_MAP_NAMESPACES.into_iter();
     let namespaces = namespaces.filter(|_| class(ingress.tree) == "nginx");
     let maps = namespaces.filter_map(|namespace| cluster.find(CONFIG_MAPS, namespace, CONFIG_MAP));
-    let settings = maps.flat_map(|map| unhonoured_settings(map.tree));
-    // The gateway's HSTS policy is the stricter one.
-    settings
-        .filter(|setting| !setting.limits_hsts())
-        .map(|setting| Finding::new(Code::SettingIgnored, setting.message()))
-        .collect()
+    maps.flat_map(|map| unhonoured_settings(map.tree)).collect()
 }
 
 pub(crate) fn has_address(ingress: &Object<'_>) -> bool {
@@ -298,10 +301,11 @@ fn missing_auth_secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding
 fn taken_hosts(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let hosts: BTreeSet<&str> = ingress.as_ingress().spec().rules().map(|it| it.host()).collect();
     let hosts = hosts.into_iter().filter(|host| !host.is_empty());
-    hosts.filter_map(|host| foreign_claim(host, ingress.namespace(), cluster)).collect()
+    hosts.filter_map(|host| foreign_claim(host, ingress, cluster)).collect()
 }
 
-fn foreign_claim(host: &str, namespace: &str, cluster: &Snapshot) -> Option<Finding> {
+fn foreign_claim(host: &str, ingress: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let namespace = ingress.namespace();
     let record = cluster.find(CONFIG_MAPS, "kube-system", "gateway-hostnames")?;
     let mut claims = record.as_config_map().data()["claims"]
         .as_str()
@@ -313,9 +317,17 @@ fn foreign_claim(host: &str, namespace: &str, cluster: &Snapshot) -> Option<Find
         name.strip_prefix('*').is_some_and(|it| it.matches('.').count() > 1 && host.ends_with(it))
     };
 
-    let (_, owner) = claims.find(|(name, _)| *name == host || is_wildcard_match(name))?;
+    let (_, claim) = claims.find(|(name, _)| *name == host || is_wildcard_match(name))?;
+    let (owner, held_until) = claim.split_once(' ').unwrap_or((claim, ""));
     if owner == namespace || shared_hosts(cluster).namespaces(host, owner).contains(namespace) {
         return None;
+    }
+
+    if !held_until.is_empty() {
+        let message = format!("host {host} is held for namespace {owner} until {held_until}");
+        let remedy = format!("an administrator can remove the annotation {RESTRICTED_AUTHOR}");
+        let is_waiting = ingress.metadata().annotation(RESTRICTED_AUTHOR).is_some();
+        return is_waiting.then(|| Finding::new(Code::HostClaimed, message).remedy(remedy));
     }
 
     let message = format!("host {host} belongs to namespace {owner}, which claimed it first");

@@ -39,10 +39,21 @@ pub struct ApiServerLoader {
     wants_own_encryption: bool,
     disabled: Vec<AddOn>,
     node_ports: RangeInclusive<u16>,
+    gateway_ports: [u16; 2],
     allowed_external_ips: Vec<Cidr>,
     virtual_ip: Option<IpAddr>,
     max_requests_inflight: u32,
     features: Features,
+}
+
+impl ServerFlags {
+    /// Disables NamespaceRestriction, which upstream lacks, unless it is enabled by name.
+    pub fn keep_upstream_admission(&mut self) {
+        let name = knarr_apiserver_core::namespace_restriction::NAME.to_owned();
+        if !self.enable_admission_plugins.contains(&name) {
+            self.disable_admission_plugins.push(name);
+        }
+    }
 }
 
 impl ApiServerLoader {
@@ -65,6 +76,7 @@ impl ApiServerLoader {
             wants_own_encryption: flags.backend.secrets_encryption,
             disabled: flags.add_ons.disabled(),
             node_ports: flags.service_node_port_range.clone(),
+            gateway_ports: [flags.gateway.gateway_http_port, flags.gateway.gateway_https_port],
             allowed_external_ips: flags.service_addresses.service_external_ip_range.clone(),
             virtual_ip: flags.virtual_ip,
             max_requests_inflight: flags.max_requests_inflight
@@ -123,6 +135,9 @@ impl ApiServerLoader {
             _ => (Scope::All, Vec::new()),
         };
 
+        let has_gateway = !self.disabled.contains(&AddOn::Gateway);
+        let gateway_ports = self.gateway_ports.into_iter().filter(|port| has_gateway && *port != 0);
+
         let pipeline = Config {
             version: git_version(version),
             tokens,
@@ -132,6 +147,7 @@ impl ApiServerLoader {
             advertise: advertise.to_string(),
             service_cidrs: ranges.services.clone(),
             node_ports: self.node_ports.clone(),
+            gateway_ports: gateway_ports.collect(),
             features,
             verify_signature: knarr_apiserver::verify_signature,
             external_ips: ExternalIps {
@@ -141,6 +157,7 @@ impl ApiServerLoader {
             },
             plugins: self.plugins.clone().map_err(Fatal)?,
             pod_security: admission::pod_security(self.admission_file.as_deref())?,
+            assumes_migrations: false,
             access,
         };
 

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use bytes::Bytes;
+use jiff::{SignedDuration, Timestamp};
 use knarr_gateway_core::{
     Check, Config, Denial, Kind, Model, NoRoute, PathStep, Place, Protocol, Replica, RequestHead,
     Router, SHARED_HOSTS, StatusUpdate, Topic, UrlRedirect, normalised,
@@ -13,7 +14,7 @@ use knarr_gateway_core::{
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Change;
 
-const KINDS: [(&str, Kind); 23] = [
+const KINDS: [(&str, Kind); 24] = [
     ("node", Kind::Node),
     ("middleware", Kind::Middleware),
     ("oldmiddleware", Kind::LegacyMiddleware),
@@ -24,6 +25,7 @@ const KINDS: [(&str, Kind); 23] = [
     ("slice", Kind::EndpointSlice),
     ("secret", Kind::Secret),
     ("ca", Kind::ConfigMap),
+    ("configmap", Kind::ConfigMap),
     ("namespace", Kind::Namespace),
     ("grant", Kind::ReferenceGrant),
     ("class", Kind::IngressClass),
@@ -57,6 +59,7 @@ pub struct Fixture {
     /// All watch events so far, to replay after a restart.
     history: Vec<(Kind, Change)>,
     record: Option<Change>,
+    now: Timestamp,
 }
 
 pub fn key_pair(certificate: &[u8], _: &[u8]) -> Result<String, String> {
@@ -82,6 +85,7 @@ fn object(kind: Kind, name: &str, rest: &str) -> Value {
         Kind::Node => json!({"status": {"addresses": [{"type": "InternalIP", "address": rest}]}}),
         Kind::Secret => json!({"data": {"tls.crt": rest}}),
         Kind::Credentials => json!({"data": yaml()}),
+        Kind::ConfigMap if rest.starts_with('{') => json!({"data": yaml()}),
         Kind::ConfigMap => json!({"data": {"ca.crt": rest}}),
         Kind::Namespace if !rest.starts_with('{') => {
             json!({"metadata": {"annotations": {SHARED_HOSTS: rest}}})
@@ -202,6 +206,7 @@ impl Fixture {
             ages: BTreeMap::new(),
             history: Vec::new(),
             record: None,
+            now: "2026-01-01T00:00:00Z".parse().unwrap(),
         }
     }
 
@@ -210,6 +215,10 @@ impl Fixture {
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         match verb {
             "record" => self.record(rest),
+            "hours" => {
+                self.now += SignedDuration::from_hours(rest.parse().unwrap());
+                format!("=> record is due: {}\n", self.model.next_hold_end().unwrap() <= self.now)
+            }
             "restart" => {
                 self.restart();
                 String::new()
@@ -255,7 +264,7 @@ impl Fixture {
     /// Writes the record of hostnames: this gateway's own, or the given lines as another gateway's.
     fn record(&mut self, lines: &str) -> String {
         let map = match lines {
-            "" => self.model.record().and_then(|request| request.body),
+            "" => self.model.record(self.now).and_then(|request| request.body),
             _ => {
                 Some(json!({"metadata": {"namespace": "kube-system", "name": "gateway-hostnames"},
                 "data": {"claims": lines.replace(", ", "\n")}}))
