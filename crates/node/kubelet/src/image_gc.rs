@@ -112,9 +112,13 @@ async fn images(node: &Node) -> Result<Vec<Present>, CriError> {
         }
     }
 
+    // No registry has an imported image. One whose mark cannot be read may be such.
+    let marks = knarr_os::paths::imported_images(&node.config.state_dir);
+    let is_imported = |id: &str| marks.join(id).try_exists().unwrap_or(true);
+
     let present = |image: Image| {
         let used = used.contains(&image.id);
-        let pinned = image.pinned || node.archives.pins(&image.id);
+        let pinned = image.pinned || node.archives.pins(&image.id) || is_imported(&image.id);
         Present { id: image.id, size: image.size, used, pinned }
     };
     Ok(node.images.list_images().await?.into_iter().map(present).collect())

@@ -272,15 +272,19 @@ async fn metrics_cover_the_node_and_container_starts_and_limits() {
 }
 
 #[tokio::test]
-async fn image_is_removed_after_the_maximum_age_unless_it_is_used_or_pinned() {
+async fn image_is_removed_after_the_maximum_age_unless_it_is_used_pinned_or_imported() {
     let mut fixture = Fixture::new().await;
     fixture.create("p", "Never").await;
     fixture.wait_for_phase("p", "Running").await;
 
-    for (id, pinned) in [("sandbox", true), ("unused", false)] {
+    for (id, pinned) in [("imported", false), ("sandbox", true), ("unused", false)] {
         let image = knarr_cri_core::Image { id: id.into(), pinned, ..Default::default() };
         fixture.runtime.state().images.insert(id.into(), image);
     }
+
+    let marks = knarr_os::paths::imported_images(&fixture.config.state_dir);
+    std::fs::create_dir_all(&marks).unwrap();
+    std::fs::write(marks.join("imported"), "").unwrap();
 
     // No disk usage reaches this threshold.
     let policy = knarr_kubelet::ImageGcPolicy::new(101, 80, 0);
@@ -291,7 +295,11 @@ async fn image_is_removed_after_the_maximum_age_unless_it_is_used_or_pinned() {
         "the unused image is removed",
         !fixture.runtime.state().images.contains_key("unused")
     );
-    assert!(fixture.runtime.state().images.keys().eq(["id-of-registry/i:1", "sandbox"]));
+    assert!(fixture.runtime.state().images.keys().eq([
+        "id-of-registry/i:1",
+        "imported",
+        "sandbox"
+    ]));
 }
 
 #[tokio::test]
