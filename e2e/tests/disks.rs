@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;
 
 const AGENT: &str =
@@ -21,6 +21,13 @@ pub fn mount_disk(machine: &Machine, dir: &str) {
          mkfs.ext4 -q -m 0 -b 4096 $disk; mount -o loop,commit=600 $disk {dir}"
     );
     sh(machine, &script);
+}
+
+/// Starts a cluster without the low eviction thresholds that tests otherwise get.
+pub fn up_with_default_thresholds(machine: &Machine) -> Running {
+    let up = Running::start("knarr", machine.command(UP).env_remove("KNARR_EVICTION_HARD"));
+    up.line("Ready", |line| line.starts_with("Ready"));
+    up
 }
 
 /// `FS_IOC_SHUTDOWN`: the file system drops unflushed changes, and fails every call with EIO.

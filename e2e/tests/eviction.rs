@@ -3,8 +3,10 @@
 use std::fs;
 use std::process::Command;
 
-use knarr_e2e::{Machine, Outcome, Running, UP, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::{Resource, Rlimit, Signal, prlimit};
+
+use crate::disks::{mount_disk, up_with_default_thresholds};
 
 /// A Pod with a volume on the node's disk.
 fn pod(name: &str, spec: &str, script: &str) -> String {
@@ -73,6 +75,68 @@ fn disk_pressure_evicts_the_pod_that_uses_most() {
         machine.wait("pod/patient", "condition=Ready");
         machine.wait("node/node-1", "condition=DiskPressure=False");
         assert_eq!(machine.value("pod/modest", ".status.phase"), "Running");
+    });
+}
+
+/// The spec of a Pod that mounts the claim `data`, with more fields.
+fn writer(more: &str) -> String {
+    format!(
+        "{{{more} terminationGracePeriodSeconds: 1,
+          volumes: [{{name: data, persistentVolumeClaim: {{claimName: data}}}}],
+          containers: [{{name: c, image: 'busybox:1', imagePullPolicy: Never,
+            command: [sleep, '1000'], volumeMounts: [{{name: data, mountPath: /data}}]}}]}}"
+    )
+}
+
+#[test]
+fn tenant_that_outgrows_its_claim_is_stopped_alone_and_can_free_the_space() {
+    alone(|machine| {
+        mount_disk(machine, "root/var/lib");
+        let _up = up_with_default_thresholds(machine);
+        machine.import("busybox");
+        machine.apply(&pod("bystander", "", "head -c 4m /dev/zero > /data/file"));
+        machine.wait("pod/bystander", "condition=Ready");
+
+        machine.kubectl("create namespace b");
+        machine.kubectl("create rolebinding b -n b --clusterrole edit --user b");
+        let as_tenant = |args: &str| machine.kubectl(&format!("--as b -n b {args}"));
+        let create = |manifest: &str| machine.kubectl_with("--as b -n b create -f -", manifest);
+        create(&format!(
+            "---
+{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: data}},
+  spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Mi}}}}}}}}
+---
+{{apiVersion: apps/v1, kind: Deployment, metadata: {{name: logs}}, spec: {{
+  selector: {{matchLabels: {{app: logs}}}},
+  template: {{metadata: {{labels: {{app: logs}}}}, spec: {}}}}}}}",
+            writer("")
+        ));
+        as_tenant("rollout status deployment/logs --timeout 120s");
+
+        // The default threshold is 15%.
+        let disk = rustix::fs::statvfs(machine.path("root/var/lib")).unwrap();
+        let excess = (disk.f_bavail - disk.f_blocks * 12 / 100) * disk.f_frsize;
+        as_tenant(&format!("exec deployment/logs -- fallocate -l {excess} /data/file"));
+        eventually(PATIENCE, "the writer's replacement is held", || {
+            as_tenant("get events --field-selector reason=FailedMount")
+                .contains("data requests 1Mi")
+        });
+        let why = machine.knarr("why deployment/logs -n b --as b @kubeconfig").to_string();
+        assert!(why.contains("exceeds its claim") && why.contains("delete files"), "{why}");
+
+        machine.apply(&pod("later", "", "true"));
+        machine.wait("pod/later pod/bystander", "condition=Ready");
+        assert_eq!(machine.kubectl("get events --field-selector reason=Evicted -o name"), "");
+
+        let toleration =
+            "tolerations: [{key: node.kubernetes.io/disk-pressure, operator: Exists}],";
+        let spec = writer(toleration);
+        create(&format!(
+            "---\n{{apiVersion: v1, kind: Pod, metadata: {{name: cleanup}}, spec: {spec}}}"
+        ));
+        as_tenant("wait pod/cleanup --for condition=Ready --timeout 120s");
+        as_tenant("exec cleanup -- rm /data/file");
+        as_tenant("wait deployment/logs --for condition=Available --timeout 180s");
     });
 }
 

@@ -12,7 +12,7 @@ use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::disks::mount_disk;
+use crate::disks::{mount_disk, up_with_default_thresholds};
 use crate::nodes::{SECOND, import, two_nodes};
 
 const VOLUMES: &str = "root/var/lib/knarr/volumes";
@@ -293,6 +293,52 @@ fn full_disk_refuses_a_snapshot_and_keeps_the_older_one() {
             "{backup}"
         );
         assert!(backup.success().contains("local volumes: 1"));
+    });
+}
+
+#[test]
+fn kept_volume_gives_way_to_a_snapshot_which_outlives_its_namespace() {
+    alone(|machine| {
+        mount_disk(machine, VOLUMES);
+        let _up = up_with_default_thresholds(machine);
+        machine.import("busybox");
+        machine.kubectl("create namespace shop");
+        machine.kubectl("config set-context --current --namespace shop");
+        for (name, megabytes) in [("old", 50), ("data", 25)] {
+            machine.apply(&claim(name, None).replace("100Mi", &format!("{megabytes}Mi")));
+            run(machine, &pod(name, &[name]));
+            machine.kubectl(&format!(
+                "exec {name} -- dd if=/dev/zero of=/{name}/f bs=1M count={megabytes}"
+            ));
+            machine.kubectl(&format!("delete pod {name}"));
+        }
+        let old = directory(machine, "old");
+        machine.kubectl("delete pvc old");
+        let record = old.with_file_name(format!(".kept-{}", old.file_name().unwrap().display()));
+        eventually(PATIENCE, "the volume is kept", || record.exists());
+
+        machine.apply(&snapshot("first", "data"));
+        wait_until_ready(machine, "first");
+        eventually(PATIENCE, "the kept volume is purged", || !old.exists());
+
+        let content =
+            machine.value("volumesnapshot/first", ".status.boundVolumeSnapshotContentName");
+        machine.kubectl("config set-context --current --namespace default");
+        machine.kubectl("delete namespace shop");
+        let list = machine.knarr("volumes list @data").success();
+        assert!(list.contains("shop/first (snapshot)"), "{list}");
+
+        let reference = r#"{"spec":{"volumeSnapshotRef":{"namespace":"default","uid":null}}}"#;
+        machine
+            .kubectl(&format!("patch volumesnapshotcontent {content} --type merge -p {reference}"));
+        machine.apply(
+            &snapshot("first", &content)
+                .replace("persistentVolumeClaimName", "volumeSnapshotContentName"),
+        );
+        wait_until_ready(machine, "first");
+        machine.apply(&claim("back", Some("first")).replace("100Mi", "26Mi"));
+        run(machine, &pod("back", &["back"]));
+        machine.kubectl("exec back -- test -s /back/f");
     });
 }
 

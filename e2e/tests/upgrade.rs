@@ -111,19 +111,6 @@ fn state_of_format_5_is_opened() {
 }
 
 #[test]
-fn restart_does_not_add_the_keep_deleted_annotation() {
-    alone(|machine| {
-        let mut first = machine.server();
-        assert_eq!(keep_deleted(machine), "true");
-        machine.kubectl("annotate namespace kube-system local-path.knarr.io/keep-deleted-");
-        first.end(Signal::TERM);
-
-        let _second = machine.server();
-        assert_eq!(keep_deleted(machine), "");
-    });
-}
-
-#[test]
 fn downgrade_is_refused_before_any_write() {
     alone(|machine| {
         for (dir, commands) in [

@@ -1,10 +1,13 @@
-//! Lists and purges the kept volumes: those of deleted claims, and the copies of former owners.
+//! Lists and purges the kept volumes: those of deleted claims, the copies of former owners, and
+//! the snapshots of deleted namespaces.
 
 use knarr_api_core::json::text;
+use knarr_api_core::quantity::Quantity;
 use knarr_client::Client;
 use knarr_components::kept_volumes;
 use knarr_json_core::Value;
-use knarr_pod_api_core::kept_volumes::{KEPT_SINCE, KEPT_UNTIL, annotated_time};
+use knarr_pod_api_core::kept_volumes::{KEPT_SINCE, KEPT_UNTIL, annotated_time, is_kept_snapshot};
+use knarr_pod_api_core::volume_snapshots::Handle;
 use knarr_pod_api_core::volume_transfers::{COPY_OF, DIVERGED, host};
 use knarr_process::confirm::{ConfirmFlags, Unattended};
 use knarr_process::fatal::Fatal;
@@ -86,6 +89,22 @@ fn row(volume: &Value) -> [String; 6] {
         Some(time) => format!("{time:.0}"),
         None => "unknown".to_owned(),
     };
+    if is_kept_snapshot(volume) {
+        let [namespace, name] =
+            ["/spec/volumeSnapshotRef/namespace", "/spec/volumeSnapshotRef/name"]
+                .map(|field| text(volume, field));
+        let data = Handle::parse(text(volume, "/status/snapshotHandle"));
+        let size = volume["status"]["restoreSize"].as_i64().map(Quantity::from_bytes);
+        return [
+            name_of(volume).to_owned(),
+            format!("{namespace}/{name} (snapshot)"),
+            data.map(|data| data.node).unwrap_or_default(),
+            size.map(|size| size.to_string()).unwrap_or_default(),
+            time(KEPT_SINCE),
+            time(KEPT_UNTIL),
+        ];
+    }
+
     let namespace = text(volume, "/spec/claimRef/namespace");
     let (kind, expiry) = match (has(volume, DIVERGED), has(volume, COPY_OF)) {
         (true, _) => (" (diverged)", "never".to_owned()),

@@ -5,6 +5,8 @@
 //! either kind. The directory does not move, so neither keeping it nor handing it back needs its
 //! node.
 //!
+//! The record of a deleted namespace's snapshot is its VolumeSnapshotContent, with [`KEPT_SINCE`].
+//!
 //! Invariant: a kept volume is purged only by deleting its record, and handed back only by a
 //! conditional update of it. The store orders the two, and only one of them succeeds.
 
@@ -14,11 +16,12 @@ use alloc::string::String;
 use jiff::Timestamp;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_json_core::{Value, json};
-use knarr_views_core::{Node, PersistentVolume};
+use knarr_views_core::{Node, Object, PersistentVolume};
 use serde::{Deserialize, Serialize};
 
 use crate::local_volumes::{DELETING, is_local_path, is_released, parse_names};
 use crate::storage::{BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE};
+use crate::volume_snapshots::CONTENTS;
 use crate::volume_transfers::{COPY_OF, DIVERGED};
 
 /// The KeptVolume resource.
@@ -36,12 +39,14 @@ const FIRST_UID: &str = "local-path.knarr.io/first-uid";
 /// Likewise, the creation time of its first PersistentVolume.
 const FIRST_CREATED: &str = "local-path.knarr.io/first-created";
 /// An annotation, `true` or `false`: whether to keep this PersistentVolume. On the Namespace
-/// `kube-system` it is the cluster's default, which only a new cluster gets by itself.
+/// `kube-system` it is the cluster's default, which is otherwise `true`.
 pub const KEEP_DELETED: &str = "local-path.knarr.io/keep-deleted";
 /// The StorageClass parameter that sets [`KEEP_DELETED`] on its volumes.
 pub const KEEP_PARAMETER: &str = "keepDeleted";
-/// A Node's annotation, from the provisioner: its kept volumes, oldest first.
+/// A Node's annotation, from the provisioner: its kept volumes and snapshots, oldest first.
 pub const NODE_KEPT: &str = "local-path.knarr.io/kept";
+/// Written with [`NODE_KEPT`]: a number for each of its names, which is equal within a namespace.
+pub const NODE_KEPT_HOLDERS: &str = "local-path.knarr.io/kept-holders";
 /// A Node's annotation, from its kubelet: the kept volumes whose space it needs.
 pub const NODE_GIVE_UP: &str = "local-path.knarr.io/give-up";
 /// The subresource of claims that reports a kept volume (GET), and hands it back (POST).
@@ -120,10 +125,22 @@ pub fn first_created(volume: &Value) -> Option<Timestamp> {
     annotated_time(volume, FIRST_CREATED).or_else(created)
 }
 
-/// The resource of a KeptVolume or a PersistentVolume.
+/// The resource of a record.
 pub fn resource_of(volume: &Value) -> Resource {
-    let is_record = volume["kind"] == "KeptVolume";
-    if is_record { RECORDS } else { Resource::new("v1", "persistentvolumes") }
+    match volume["kind"].as_str() {
+        Some("KeptVolume") => RECORDS,
+        Some("VolumeSnapshotContent") => CONTENTS,
+        _ => Resource::new("v1", "persistentvolumes"),
+    }
+}
+
+/// Whether an object is the VolumeSnapshotContent of a kept snapshot, whose purge has not begun.
+pub fn is_kept_snapshot(content: &Value) -> bool {
+    let metadata = Object(content).metadata();
+    resource_of(content) == CONTENTS
+        && content["spec"]["deletionPolicy"] == "Delete"
+        && metadata.annotation(KEPT_SINCE).is_some()
+        && !metadata.is_terminating()
 }
 
 /// Whether a volume is kept, and its purge has not begun.
@@ -141,7 +158,7 @@ pub fn is_being_purged(volume: PersistentVolume<'_>) -> bool {
     metadata.is_terminating() || metadata.annotation(DELETING).is_some()
 }
 
-/// Removes the finalizer and the annotations of a kept PersistentVolume.
+/// Removes the finalizer and the annotations of a kept PersistentVolume or snapshot.
 pub fn unmark(volume: &mut Value) {
     remove_annotations(volume, &[KEPT_SINCE, KEPT_UNTIL]);
     let finalizers = volume.pointer_mut("/metadata/finalizers").and_then(Value::as_array_mut);

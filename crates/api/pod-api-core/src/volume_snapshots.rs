@@ -213,6 +213,8 @@ pub enum SnapshotState {
     Ready(SnapshotInfo),
     /// The node does not have it.
     Absent,
+    /// Why it cannot be taken now. No Pod was paused, so the request may be repeated.
+    Postponed(String),
     /// Why the request has failed.
     Failed(String),
 }

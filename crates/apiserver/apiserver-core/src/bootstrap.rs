@@ -15,7 +15,6 @@ use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_apiserver_context_core::config::Config;
 use knarr_apiserver_context_core::default_roles;
 use knarr_json_core::{Value, json};
-use knarr_pod_api_core::kept_volumes::KEEP_DELETED;
 use knarr_pod_api_core::storage::LOCAL_PATH_PROVISIONER;
 
 pub use crate::bootstrap_update::updated;
@@ -55,7 +54,7 @@ const ADD_ON_ROLES: [&str; 12] = [
 pub fn objects(config: &Config) -> Vec<Value> {
     let mut objects = Vec::new();
     for name in ["default", "kube-system", "kube-public", "kube-node-lease"] {
-        objects.push(namespace(name, config));
+        objects.push(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}));
     }
     for (name, value, requirement) in [
         (
@@ -88,15 +87,6 @@ pub fn objects(config: &Config) -> Vec<Value> {
     objects.retain(|object| config.bootstrap == Scope::All || !is_add_on(object));
     objects.retain(|object| !config.disabled.iter().any(|add_on| add_on.owns(object)));
     objects
-}
-
-fn namespace(name: &str, config: &Config) -> Value {
-    let mut metadata = json!({"name": name});
-    // An existing Namespace is never updated, so an upgraded cluster goes on deleting volumes.
-    if name == "kube-system" && config.bootstrap == Scope::All {
-        metadata["annotations"] = json!({KEEP_DELETED: "true"});
-    }
-    json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
 }
 
 fn is_add_on(object: &Value) -> bool {

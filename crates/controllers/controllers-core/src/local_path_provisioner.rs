@@ -28,7 +28,7 @@ use knarr_pod_api_core::storage::{
     LOCAL_VOLUMES_DIR as VOLUMES_DIR, PROVISIONED_BY, PersistentVolume, PersistentVolumeClaim,
     SELECTED_NODE, StorageClass,
 };
-use knarr_pod_api_core::volume_snapshots::SNAPSHOTS;
+use knarr_pod_api_core::volume_snapshots::{CONTENTS, SNAPSHOTS};
 use knarr_pod_api_core::volume_transfers::{HOSTNAME_LABEL, host, place};
 use knarr_reconcile_core::{
     CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan,
@@ -38,7 +38,7 @@ use knarr_views_core as api;
 use knarr_views_core::PersistentVolumeMode;
 
 use self::keeping::BY_KEEPING_HOST;
-pub(crate) use self::keeping::{is_ephemeral, kept_until};
+pub(crate) use self::keeping::{expire, is_ephemeral, keep_snapshot, kept_until};
 use self::on_node::PROVISIONING;
 use self::removal::BY_RELEASED_VOLUME;
 use crate::csi::without_finalizer;
@@ -75,7 +75,7 @@ fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     keys
 }
 
-/// A KeptVolume's keys, or the claims that restore a VolumeSnapshot.
+/// The keys of a kept volume or snapshot, or the claims that restore a VolumeSnapshot.
 fn keys_of_custom(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let ObjectKey { namespace, name } = &*delta.latest().key;
     let restores_it = |claim: &&CachedObject| {
@@ -84,6 +84,7 @@ fn keys_of_custom(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 
     match delta.resource {
         RECORDS => keeping::keys_of_volume(cache, delta),
+        CONTENTS => keeping::keys_of_host(cache, delta),
         SNAPSHOTS => {
             let claims = cache.in_namespace(CLAIMS, namespace).filter(restores_it);
             claims.map(|claim| Key::new(CLAIMS, claim.key.clone())).collect()

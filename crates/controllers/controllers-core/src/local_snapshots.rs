@@ -17,6 +17,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{ObjectKey, json};
+use knarr_pod_api_core::kept_volumes::KEPT_SINCE;
 use knarr_pod_api_core::storage::PersistentVolumeClaim;
 use knarr_pod_api_core::volume_snapshots::{
     CLASSES, CONTENTS, Handle, SNAPSHOTS, VolumeSnapshot, VolumeSnapshotContent, content_name,
@@ -143,7 +144,7 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let namespace = &key.object.name;
     let snapshots: Vec<_> = cache.in_namespace(SNAPSHOTS, namespace).map(Snapshot::of).collect();
     let scheduled = schedule::reconcile(cache, namespace, &snapshots, ctx.now);
-    binding::reconcile(cache, namespace, &snapshots, ctx.now).after_independent(scheduled)
+    binding::reconcile(cache, namespace, &snapshots, ctx).after_independent(scheduled)
 }
 
 /// A cached VolumeSnapshot.
@@ -205,6 +206,11 @@ impl<'a> Content<'a> {
     /// Whether it has failed for good.
     fn has_failed(&self) -> bool {
         self.annotation(content::FAILED).is_some()
+    }
+
+    /// Whether it is kept since the deletion of its namespace.
+    fn is_kept(&self) -> bool {
+        self.annotation(KEPT_SINCE).is_some()
     }
 
     /// Whether its node has yet to take it.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::SignedDuration;
 use knarr_json_core::{Value, json};
 use knarr_pod_api_core::kept_volumes::{
-    FINALIZER, KEEP_DELETED, KEPT_UNTIL, NODE_GIVE_UP, NODE_KEPT, is_kept,
+    FINALIZER, KEEP_DELETED, KEPT_UNTIL, NODE_GIVE_UP, NODE_KEPT, NODE_KEPT_HOLDERS, is_kept,
 };
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER, LOCAL_VOLUMES_DIR, LOCAL_VOLUMES_RELEASED, PROVISIONED_BY,
@@ -81,7 +81,7 @@ fn node_annotation(sim: &Sim, name: &str) -> String {
 #[test]
 fn setting_of_a_volume_overrides_the_default_of_the_cluster() {
     for (default, own, expected) in
-        [("", "", false), ("true", "", true), ("true", "false", false), ("", "true", true)]
+        [("", "", true), ("false", "", false), ("", "false", false), ("false", "true", true)]
     {
         let mut sim = cluster(default);
         put_annotated(&mut sim, released("pvc-b"), KEEP_DELETED, own);
@@ -206,7 +206,12 @@ fn node_lists_the_oldest_first_and_gives_up_only_its_own_volumes() {
     let mut sim = with_kept_volume();
     pass_hours(&mut sim, 1);
     put(&mut sim, released("pvc-a"));
-    assert_eq!(node_annotation(&sim, NODE_KEPT), "pvc-b,pvc-a");
+    pass_hours(&mut sim, 1);
+    let mut of_other = released("pvc-c");
+    of_other["spec"]["claimRef"]["namespace"] = "y".into();
+    put(&mut sim, of_other);
+    assert_eq!(node_annotation(&sim, NODE_KEPT), "pvc-b,pvc-a,pvc-c");
+    assert_eq!(node_annotation(&sim, NODE_KEPT_HOLDERS), "0,0,1");
 
     for host in ["n1", "n2"] {
         put_annotated(&mut sim, node("n2", host), NODE_GIVE_UP, "pvc-a");

@@ -3,6 +3,7 @@
 use jiff::SignedDuration;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_json_core::{Value, json};
+use knarr_pod_api_core::kept_volumes::{NODE_GIVE_UP, NODE_KEPT, is_kept_snapshot};
 use knarr_pod_api_core::storage::{
     BIND_COMPLETED, LOCAL_PATH_PROVISIONER, LOCAL_VOLUMES_DIR, PROVISIONED_BY, SELECTED_NODE,
 };
@@ -135,6 +136,80 @@ fn failed_snapshot_pauses_no_pod_again() {
         "{}",
         sim.log
     );
+}
+
+#[test]
+fn snapshot_that_lacked_space_before_its_pause_is_tried_again() {
+    let mut sim = cluster();
+    answer(&mut sim, json!({"state": "Postponed", "detail": "short of space"}));
+    put_snapshot(&mut sim, "s", "data");
+    pass(&mut sim, 1);
+    assert_eq!(error_of(&sim, "s"), "local-path: short of space");
+
+    answer_ready(&mut sim, &["pvc-data"]);
+    pass(&mut sim, 600);
+    assert_eq!(
+        (&snapshot(&sim, "s")["status"]["readyToUse"], &*error_of(&sim, "s")),
+        (&json!(true), "")
+    );
+}
+
+/// A cluster whose snapshot `s` was deleted along with its namespace.
+fn with_kept_snapshot() -> Sim {
+    let mut sim = cluster();
+    put_snapshot(&mut sim, "s", "data");
+    sim.settle();
+    sim.put(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "x",
+        "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": ["test"]}}));
+    delete(&mut sim, "s");
+
+    assert!(snapshot(&sim, "s").is_null(), "{}", sim.log);
+    assert!(is_kept_snapshot(&sim.all("volumesnapshotcontents")[0]));
+    sim
+}
+
+#[test]
+fn snapshot_of_a_deleted_namespace_is_kept_for_a_day() {
+    let mut sim = with_kept_snapshot();
+    answer(&mut sim, json!({"state": "Absent"}));
+
+    let removals = [23, 1].map(|hours| {
+        pass(&mut sim, hours * 3600);
+        requests(&sim, "Remove").len()
+    });
+    assert_eq!(removals, [0, 1]);
+    assert!(sim.all("volumesnapshotcontents").is_empty());
+}
+
+#[test]
+fn kept_snapshot_gives_way_when_its_node_needs_the_space() {
+    let mut sim = with_kept_snapshot();
+    answer(&mut sim, json!({"state": "Absent"}));
+    let mut node = sim.all("nodes").remove(0);
+    assert_eq!(node["metadata"]["annotations"][NODE_KEPT], "snapcontent-s");
+
+    node["metadata"]["annotations"][NODE_GIVE_UP] = "snapcontent-s".into();
+    sim.put(node);
+    pass(&mut sim, 1);
+    assert!(sim.all("volumesnapshotcontents").is_empty());
+    assert!(sim.all("nodes")[0]["metadata"]["annotations"][NODE_KEPT].is_null());
+}
+
+#[test]
+fn kept_snapshot_that_is_bound_again_does_not_expire() {
+    let mut sim = with_kept_snapshot();
+    let mut content = sim.all("volumesnapshotcontents").remove(0);
+    content["spec"]["volumeSnapshotRef"] = json!({"namespace": "y", "name": "back"});
+    sim.put(content);
+    pass(&mut sim, 1);
+
+    sim.put(json!({"apiVersion": SNAPSHOTS.api_version, "kind": "VolumeSnapshot",
+        "metadata": {"name": "back", "namespace": "y", "uid": "back"},
+        "spec": {"source": {"volumeSnapshotContentName": "snapcontent-s"}}}));
+    pass(&mut sim, 48 * 3600);
+    assert_eq!(sim.all("volumesnapshots")[0]["status"]["readyToUse"], true);
+    assert!(!is_kept_snapshot(&sim.all("volumesnapshotcontents")[0]));
+    assert!(requests(&sim, "Remove").is_empty());
 }
 
 #[test]

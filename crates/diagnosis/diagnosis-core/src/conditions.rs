@@ -99,6 +99,12 @@ pub(crate) fn of_any_kind(object: &Object<'_>) -> Vec<Finding> {
     if !is_ready {
         add_nested_and_phase(object, &mut found);
     }
+
+    // A VolumeSnapshot has no conditions.
+    let error = object.text("/status/error/message");
+    if object.kind == "volumesnapshot" && !error.is_empty() {
+        found.push(Finding::new(Code::SnapshotFailed, error));
+    }
     found
 }
 

@@ -65,8 +65,14 @@ pub(crate) fn explain(node: &Object<'_>, cluster: &Snapshot) -> Option<Finding> 
         let kind = it.type_();
         let is_fault =
             conditions::is_negative(kind) || FAULTS.iter().any(|word| kind.contains(word));
-        Finding::new(Code::NodePressure, format!("{kind}: {}", it.message()))
-            .suspicion_if(!is_fault)
+        let finding = Finding::new(Code::NodePressure, format!("{kind}: {}", it.message()));
+        match kind {
+            "DiskPressure" => finding.remedy(
+                "free space on the node, which evicts Pods only if that helps: see `knarr images \
+                 prune`, and the sizes of its local volumes",
+            ),
+            _ => finding.suspicion_if(!is_fault),
+        }
     });
 
     let load = if readiness.is_none() { saturation(node.name(), cluster) } else { None };

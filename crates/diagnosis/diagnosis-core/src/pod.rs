@@ -23,6 +23,9 @@ const SETUP_FAILURES: &[&str] = &[
     "FailedPrepareDynamicResources",
 ];
 
+/// How the kubelet's message begins when it stops or holds the writers of an overgrown volume.
+const OVERGROWN: &str = "The node's disk is low, and a volume exceeds its claim";
+
 pub(crate) fn is_ready(pod: &Object<'_>) -> bool {
     pod.as_pod().is_ready()
 }
@@ -157,6 +160,7 @@ fn failed(pod: &Object<'_>, cluster: &Snapshot) -> Finding {
             let remedy = format!("raise activeDeadlineSeconds, which is {seconds}");
             [cause(Code::DeadlineExceeded).remedy(remedy)].into()
         }
+        "Evicted" if message.contains(OVERGROWN) => [overgrown_volume(message)].into(),
         "Evicted" if logs::mentions(message, &["exceeds the", "exceeded its"]) => {
             let remedy = "raise that sizeLimit or ephemeral-storage limit, or write less: \
                           logs and the container's own files count too";
@@ -165,6 +169,15 @@ fn failed(pod: &Object<'_>, cluster: &Snapshot) -> Finding {
         "Evicted" => [cause(Code::Evicted)].into(),
         _ => [cause(Code::PodTerminated)].into(),
     })
+}
+
+/// The kubelet's message has the remedy after a semicolon.
+fn overgrown_volume(message: &str) -> Finding {
+    let message = &message[message.find(OVERGROWN).unwrap_or(0)..];
+    match message.split_once("; ") {
+        Some((cause, remedy)) => Finding::new(Code::VolumeOvergrown, cause).remedy(remedy),
+        None => Finding::new(Code::VolumeOvergrown, message),
+    }
 }
 
 fn unreachable_node(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
@@ -260,6 +273,7 @@ fn starting(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
                 creates it";
             [Finding::new(Code::PodSetupFailed, message).remedy(remedy)].into()
         }
+        Some((_, message)) if message.contains(OVERGROWN) => [overgrown_volume(message)].into(),
         Some((reason, message)) if reason != "Pulled" => {
             [Finding::new(Code::PodSetupFailed, message)].into()
         }

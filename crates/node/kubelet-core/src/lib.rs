@@ -35,7 +35,7 @@ pub use resource_managers::{
 };
 pub use storage::{
     env, env_file, ephemeral_storage, fstab, kept_volumes, mount_checks, node_mounts,
-    pod_certificates, services, tokens, trust_bundles, volume_plugins, volumes,
+    overgrown_volumes, pod_certificates, services, tokens, trust_bundles, volume_plugins, volumes,
 };
 pub use sync::{
     Action, Decision, DriverMounts, EndpointState, Failure, FailureReason, ImageState,

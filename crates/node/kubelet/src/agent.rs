@@ -321,6 +321,8 @@ pub(crate) struct Node {
     pub(crate) owns_node: watch::Sender<bool>,
     /// Notified when another machine has the Node, and the API server refuses this one.
     pub(crate) replaced: tokio::sync::Notify,
+    /// The local volumes that exceed their claims on a disk that is low.
+    pub(crate) overgrowth: Mutex<knarr_kubelet_core::overgrown_volumes::Overgrowth>,
     pub(crate) volume_jobs: crate::local_volumes::Jobs,
     pub(crate) volume_transfers: Arc<crate::local_volumes::Transfers>,
     pub(crate) dra: Dra,
@@ -490,6 +492,7 @@ pub(crate) async fn open_node(
         objects: Arc::default(),
         admission: Mutex::default(),
         pressure: watch::Sender::default(),
+        overgrowth: Mutex::default(),
         disk_failure: watch::Sender::default(),
         shuts_down: watch::Sender::default(),
         reboot: OnceLock::new(),
@@ -613,6 +616,7 @@ fn serve_pods(
 ) {
     stop.map(|stop| tasks.spawn(node_shutdown::stop_on_request(node.clone(), pods.clone(), stop)));
     tasks.spawn(eviction::run(node.clone(), pods.clone()));
+    tasks.spawn(crate::local_volumes::stop_overgrowth(node.clone(), pods.clone()));
     tasks.spawn(pod_resources::serve(node.clone(), pods.clone()));
     tasks.spawn(node_shutdown::run(node.clone(), pods.clone()));
     tasks.spawn(cgroups::enforce(node.clone(), pods.clone()));

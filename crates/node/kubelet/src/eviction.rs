@@ -125,6 +125,10 @@ async fn observe(node: &Node, delay: &mut EvictionDelay) -> Result<Observations,
         containers: container_fs.device,
     };
 
+    for disk in [&mut node_fs, &mut image_fs, &mut container_fs] {
+        local_volumes::tolerate_excess(node, disk);
+    }
+
     // No Pod is evicted for space that kept volumes are about to free.
     let deficit_of =
         |fs: &FileSystem| deficit(&node.config.eviction.thresholds, fs.bytes, fs.inodes);
@@ -201,7 +205,8 @@ async fn candidates(
             continue;
         }
 
-        let mut stats = sandbox.map(used);
+        // The files of a Pod without a sandbox can be measured too.
+        let mut stats = sandbox.map(used).or_else(|| shortage.is_of_disk().then(PodStats::default));
         if shortage.is_of_disk()
             && let Some(usage) = &mut stats
             && let Err(error) = measure(node, &pod, usage).await
@@ -229,7 +234,7 @@ async fn evict(
     let candidates = candidates(node, shortage, &active, unmeasured_rounds).await?;
     let resource = shortage.signal.resource();
     let Some(victim) = shortage.evict(candidates) else {
-        warn!(resource, "no Pod can be evicted");
+        warn!(resource, "no Pod can be evicted, or no eviction would help");
         return Ok(None);
     };
 

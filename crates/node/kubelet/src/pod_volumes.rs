@@ -27,6 +27,7 @@ use knarr_kubelet_core::volumes::{
 use knarr_kubelet_core::{
     DriverMounts, FailureReason, OrFail, Rejection, StepError, node_mounts, used_volumes,
 };
+use knarr_os::sync::lock;
 use knarr_pod_api_core::local_volumes::is_local_path;
 use knarr_typed_core::{Container, Pod};
 use knarr_views_core::{PersistentVolume, PersistentVolumeClaim};
@@ -308,6 +309,7 @@ impl PodVolumes {
             // A move that has begun meanwhile may not have seen the mounts.
             check_owner()?;
             local_volumes::adopt(&shared_node.config, &contents);
+            local_volumes::note_mounts(&shared_node, &contents);
 
             match volume_dirs::link_local_devices(Path::new(&paths.pod), &devices) {
                 Ok(()) => Ok(host_paths),
@@ -552,6 +554,9 @@ async fn check_new_volumes(node: &Node, pod: &Pod, volumes: &NewVolumes<'_>) -> 
         })?;
     }
     volumes.check(&own_node).map_err(|error| error.message)?;
+    if let Some(why) = volumes.names().find_map(|name| lock(&node.overgrowth).refusal(pod, name)) {
+        return Err(why);
+    }
 
     for warning in volumes.warnings() {
         node_status::event(node, pod, true, "MountOptionsIgnored", &warning);

@@ -6,22 +6,28 @@ use knarr_client::discovery::is_unserved;
 use knarr_client::{Client, ClientError};
 use knarr_json_core::{Value, json};
 use knarr_kubelet_core::kept_volumes::NODE_LOW_ON_SPACE;
-use knarr_pod_api_core::kept_volumes::{KEPT_SINCE, RECORDS, annotated_time, is_kept, resource_of};
+use knarr_pod_api_core::kept_volumes::{
+    KEPT_SINCE, RECORDS, annotated_time, is_kept, is_kept_snapshot, resource_of,
+};
+use knarr_pod_api_core::volume_snapshots::CONTENTS;
 use knarr_views_core::Node;
 
 const NODES: Resource = Resource::new("v1", "nodes");
 const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
 
-/// The records of the kept volumes, oldest first.
+/// The records of the kept volumes and snapshots, oldest first.
 pub async fn list(client: &Client) -> Result<Vec<Value>, ClientError> {
-    let volumes = client.list(VOLUMES, "", "").await?;
-    let records = match client.list(RECORDS, "", "").await {
-        Err(error) if is_unserved(&error) => Value::Null,
-        listed => listed?,
-    };
+    let mut kept = Vec::new();
+    for resource in [VOLUMES, RECORDS, CONTENTS] {
+        let list = match client.list(resource, "", "").await {
+            Err(error) if resource != VOLUMES && is_unserved(&error) => continue,
+            listed => listed?,
+        };
+        kept.extend(
+            items(&list, "/items").filter(|it| is_kept(it) || is_kept_snapshot(it)).cloned(),
+        );
+    }
 
-    let all = items(&volumes, "/items").chain(items(&records, "/items"));
-    let mut kept: Vec<Value> = all.filter(|it| is_kept(it)).cloned().collect();
     kept.sort_by_cached_key(|volume| annotated_time(volume, KEPT_SINCE));
     Ok(kept)
 }

@@ -144,7 +144,8 @@ pub struct NodeResourceFlags {
     /// Thresholds below which Pods are evicted immediately.
     ///
     /// Signals: memory.available, nodefs.available, nodefs.inodesFree, imagefs.available,
-    /// imagefs.inodesFree, pid.available. An empty value disables hard eviction [default:
+    /// imagefs.inodesFree, pid.available. An empty value disables hard eviction. The default
+    /// percentages of bytes apply to at most 100Gi of a disk [default:
     /// memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,
     /// imagefs.available<15%,imagefs.inodesFree<5%].
     #[arg(long, value_name = "SIGNAL<VALUE,...")]

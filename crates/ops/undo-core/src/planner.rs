@@ -36,7 +36,8 @@ const KEPT_FOR_DATA: &str = "it is newer, but stays because it may hold data";
 pub(crate) const WITH_ITS_CLAIM: &str = "it keeps its data, and comes back only with its claim; if \
     that still exists, scale its workload to 0, delete the claim, and undo that deletion";
 const IMMUTABLE: &str = "it is immutable now; delete it, and undo with --at and an earlier moment";
-const NEW_SNAPSHOT: &str = "a deleted snapshot cannot come back: its data is deleted with it";
+const NEW_SNAPSHOT: &str = "a deleted snapshot cannot come back by an undo; `knarr volumes list` \
+    shows those that are kept since their namespace's deletion";
 const HELM_RECORD: &str = "Helm's record is kept with the newer ones; --prune reverts them";
 
 /// What is taken back.

@@ -3,6 +3,7 @@
 //! Each Node gets a list of its kept volumes. Only its kubelet knows their disks, so it names those
 //! whose space it needs, and this controller deletes them.
 
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -10,11 +11,13 @@ use core::time::Duration;
 
 use jiff::Timestamp;
 use knarr_api_core::ObjectKey;
+use knarr_api_core::json::text;
 use knarr_json_core::{Value, json};
 use knarr_pod_api_core::kept_volumes::{
-    FINALIZER, KEEP_DELETED, KEPT_SINCE, KEPT_UNTIL, NODE_GIVE_UP, NODE_KEPT, RECORDS, RENEWED,
-    annotated_time, is_kept, listed, resource_of, to_record,
+    FINALIZER, KEEP_DELETED, KEPT_SINCE, KEPT_UNTIL, NODE_GIVE_UP, NODE_KEPT, NODE_KEPT_HOLDERS,
+    RECORDS, RENEWED, annotated_time, is_kept, is_kept_snapshot, listed, resource_of, to_record,
 };
+use knarr_pod_api_core::volume_snapshots::{CONTENTS, Handle};
 use knarr_pod_api_core::volume_transfers::{COPY_OF, DEMOTION, DIVERGED};
 use knarr_reconcile_core::{
     CachedObject, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Write,
@@ -33,32 +36,50 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounds a Node's annotation. Newer volumes are kept too, and are listed as older ones go.
 const MAX_LISTED: usize = 1000;
 
-/// Kept volumes, and those that are being purged, by the hostname of their node.
+/// Kept volumes, and those that are being purged, by the hostname of their node. Likewise
+/// snapshots, by its name.
 pub(super) const BY_KEEPING_HOST: Index = Index { name: "keeping host", values: keeping_host };
 
 fn keeping_host(volume: &CachedObject) -> Vec<String> {
-    Vec::from_iter(volume.meta.has_finalizer(FINALIZER).then(|| host_of(volume)))
+    if volume.meta.has_finalizer(FINALIZER) {
+        return [host_of(volume)].into();
+    }
+
+    // The index sees the objects of all custom kinds.
+    let is_snapshot = volume.key.namespace.is_empty()
+        && volume.field(&["metadata", "annotations", KEPT_SINCE]).is_string()
+        && volume.field(&["spec", "deletionPolicy"]) == "Delete";
+    let data = || Handle::parse(volume.field(&["status", "snapshotHandle"]).as_str()?);
+    Vec::from_iter(is_snapshot.then(data).flatten().map(|data| data.node))
 }
 
-/// The records of a node's kept volumes, of both kinds.
-fn kept_on<'a>(cache: &'a InformerCache, host: &'a str) -> impl Iterator<Item = &'a CachedObject> {
-    let of_kind = move |resource| cache.by_index(resource, &BY_KEEPING_HOST, host);
-    [VOLUMES, RECORDS].into_iter().flat_map(of_kind)
+/// The records of a node's kept volumes, of both kinds, and of its kept snapshots.
+fn kept_on<'a>(
+    cache: &'a InformerCache,
+    node: &'a CachedObject,
+) -> impl Iterator<Item = &'a CachedObject> {
+    let host = hostname(node);
+    let kinds = [(VOLUMES, host), (RECORDS, host), (CONTENTS, node.key.name.as_str())];
+    kinds.into_iter().flat_map(|(resource, name)| cache.by_index(resource, &BY_KEEPING_HOST, name))
 }
 
 /// The keys of a volume and, if it is or was kept, of its node.
 pub(super) fn keys_of_volume(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let mut keys = Vec::from([Key::new(VOLUMES, delta.latest().key.clone())]);
-    if let Some(host) = delta.versions().flat_map(keeping_host).next() {
-        let nodes = cache.all(NODES).filter(|node| hostname(node) == host);
-        keys.extend(nodes.map(|node| Key::new(NODES, node.key.clone())));
-    }
+    keys.extend(keys_of_host(cache, delta));
     keys
+}
+
+/// The key of the node of a volume or a snapshot that is or was kept.
+pub(super) fn keys_of_host(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let Some(host) = delta.versions().flat_map(keeping_host).next() else { return Vec::new() };
+    let nodes = cache.all(NODES).filter(|node| hostname(node) == host || node.key.name == host);
+    nodes.map(|node| Key::new(NODES, node.key.clone())).collect()
 }
 
 /// A node's own key, if it has or lists kept volumes.
 pub(super) fn key_of_node(cache: &InformerCache, node: &CachedObject) -> Option<Key> {
-    let has_volumes = kept_on(cache, hostname(node)).next().is_some();
+    let has_volumes = kept_on(cache, node).next().is_some();
     let has_list = !node.field(&["metadata", "annotations", NODE_KEPT]).is_null();
     (has_volumes || has_list).then(|| Key::new(NODES, node.key.clone()))
 }
@@ -95,12 +116,26 @@ pub(super) fn earlier_volume_warning(cache: &InformerCache, claim: &CachedObject
     Some(super::event(claim, EventKind::Warning, "KeptVolumeExists", message))
 }
 
-/// Begins to keep a released volume; `None` if it is to be deleted.
-pub(super) fn begin(cache: &InformerCache, volume: &CachedObject, ctx: &Ctx<'_>) -> Option<Plan> {
+/// Whether the settings keep the data of a PersistentVolume or a VolumeSnapshotContent.
+fn is_wanted(cache: &InformerCache, volume: &CachedObject, ctx: &Ctx<'_>) -> bool {
     let setting_of = |object: &CachedObject| annotation(object, KEEP_DELETED).parse::<bool>().ok();
     let cluster_default = || setting_of(cache.get(NAMESPACES, &ObjectKey::new("", "kube-system"))?);
-    let is_wanted = setting_of(volume).or(ctx.config.keep_deleted_volumes).or_else(cluster_default);
-    if is_wanted != Some(true) {
+    setting_of(volume).or(ctx.config.keep_deleted_volumes).or_else(cluster_default).unwrap_or(true)
+}
+
+/// Begins to keep the content of a deleted namespace's snapshot; `None` if it is to be deleted.
+pub(crate) fn keep_snapshot(
+    cache: &InformerCache,
+    content: &CachedObject,
+    ctx: &Ctx<'_>,
+) -> Option<Plan> {
+    let write = |tree| Write::put_exact(CONTENTS, content, "", tree);
+    is_wanted(cache, content, ctx).then(|| keep(content, content.tree(), write, ctx))?
+}
+
+/// Begins to keep a released volume; `None` if it is to be deleted.
+pub(super) fn begin(cache: &InformerCache, volume: &CachedObject, ctx: &Ctx<'_>) -> Option<Plan> {
+    if !is_wanted(cache, volume, ctx) {
         return None;
     }
 
@@ -139,8 +174,8 @@ fn keep(
     Some(Plan::none().then_reported(write(tree), kept))
 }
 
-/// Purges a kept volume when its time is over.
-pub(super) fn expire(volume: &CachedObject, ctx: &Ctx<'_>) -> Plan {
+/// Purges a kept volume or snapshot when its time is over.
+pub(crate) fn expire(volume: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     if is_diverged(volume) {
         return Plan::none();
     }
@@ -200,7 +235,7 @@ pub(super) fn reconcile_node(cache: &InformerCache, node: &CachedObject, now: Ti
     let may_go =
         |volume: &&CachedObject| !is_diverged(volume) && annotation(volume, DEMOTION).is_empty();
     let mut volumes: Vec<_> =
-        kept_on(cache, host).filter(may_go).map(|volume| (volume, volume.tree())).collect();
+        kept_on(cache, node).filter(may_go).map(|volume| (volume, volume.tree())).collect();
     volumes.sort_by_cached_key(|(_, tree)| annotated_time(tree, KEPT_SINCE));
     volumes.truncate(MAX_LISTED);
 
@@ -214,7 +249,8 @@ pub(super) fn reconcile_node(cache: &InformerCache, node: &CachedObject, now: Ti
     }
     for (volume, tree) in &volumes {
         let is_needed = namesakes.iter().all(|node| needs_space_of(node, tree, now));
-        if is_needed && is_kept(tree) && is_still_released(cache, volume) {
+        let is_released = || is_kept(tree) && is_still_released(cache, volume);
+        if is_needed && (is_kept_snapshot(tree) || is_released()) {
             let message = format!("Purging the kept data: node {host} is low on disk space");
             let given_up = event(volume, EventKind::Warning, "VolumeGivenUp", message);
             plan = plan.then_reported(purge(volume), given_up);
@@ -223,12 +259,26 @@ pub(super) fn reconcile_node(cache: &InformerCache, node: &CachedObject, now: Ti
 
     let names: Vec<&str> = volumes.iter().map(|(volume, _)| volume.key.name.as_str()).collect();
     let list = names.join(",");
-    if list == annotation(node, NODE_KEPT) {
+    let holders = holders(volumes.iter().map(|(_, tree)| tree));
+    if list == annotation(node, NODE_KEPT) && holders == annotation(node, NODE_KEPT_HOLDERS) {
         return plan;
     }
-    let list = (!list.is_empty()).then_some(list);
-    let patch = json!({"metadata": {"annotations": {NODE_KEPT: list}}});
+
+    let [list, holders] = [list, holders].map(|value| (!value.is_empty()).then_some(value));
+    let patch = json!({"metadata": {"annotations": {NODE_KEPT: list, NODE_KEPT_HOLDERS: holders}}});
     plan.then([Write::patch_exact(NODES, node, patch)].into())
+}
+
+/// The value of [`NODE_KEPT_HOLDERS`]. Numbers are shorter than the names of namespaces.
+fn holders<'a>(records: impl Iterator<Item = &'a Value>) -> String {
+    let mut numbers = BTreeMap::new();
+    let number_of = |record: &'a Value| {
+        let of_snapshot = text(record, "/spec/volumeSnapshotRef/namespace");
+        let namespace = text(record, "/spec/claimRef/namespace").max(of_snapshot);
+        let next = numbers.len();
+        numbers.entry(namespace).or_insert(next).to_string()
+    };
+    records.map(number_of).collect::<Vec<_>>().join(",")
 }
 
 fn needs_space_of(node: &Value, volume: &Value, now: Timestamp) -> bool {

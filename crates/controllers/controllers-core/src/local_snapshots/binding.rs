@@ -12,19 +12,22 @@ use knarr_api_core::ObjectKey;
 use knarr_api_core::quantity::Quantity;
 use knarr_gostd_core::duration::parse_nanos;
 use knarr_json_core::{Value, json};
+use knarr_pod_api_core::kept_volumes::{KEEP_DELETED, unmark};
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER, PersistentVolume, PersistentVolumeClaim,
 };
 use knarr_pod_api_core::volume_snapshots::{
     CLASSES, CONTENTS, DEFAULT_MAX_PAUSE, LONGEST_PAUSE, SNAPSHOTS,
 };
-use knarr_reconcile_core::{CachedObject, EventKind, InformerCache, Plan, Write};
+use knarr_reconcile_core::{CachedObject, Ctx, EventKind, InformerCache, Plan, Write};
 
 use super::content::{self, MAX_PAUSE_MS};
 use super::quota::{self, Budget};
-use super::{CLAIMS, Content, ERROR_PREFIX, NODES, Snapshot};
+use super::{CLAIMS, Content, ERROR_PREFIX, NAMESPACES, NODES, Snapshot};
 use crate::csi::{with_finalizer, without_finalizer};
-use crate::local_path_provisioner::{annotation, bound_volume, host_of, hostname, is_ours};
+use crate::local_path_provisioner::{
+    annotation, bound_volume, host_of, hostname, is_ours, keep_snapshot,
+};
 
 /// A VolumeSnapshot's finalizer, until its content is deleted and no claim is restored from it.
 const FINALIZER: &str = "local-path.knarr.io/snapshot";
@@ -42,7 +45,7 @@ const UNANSWERED: SignedDuration = SignedDuration::from_secs(30);
 /// One round over the snapshots of a namespace. Each gets at most one write.
 struct Binder<'a> {
     cache: &'a InformerCache,
-    now: Timestamp,
+    ctx: &'a Ctx<'a>,
     budget: Budget,
     writes: Vec<Write>,
     /// The Events and the timer.
@@ -55,11 +58,11 @@ pub(super) fn reconcile(
     cache: &InformerCache,
     namespace: &str,
     snapshots: &[Snapshot<'_>],
-    now: Timestamp,
+    ctx: &Ctx<'_>,
 ) -> Plan {
     let mut binder = Binder {
         cache,
-        now,
+        ctx,
         budget: Budget::of(cache, namespace),
         writes: Vec::new(),
         plan: Plan::none(),
@@ -207,8 +210,9 @@ impl Binder<'_> {
             return;
         }
 
-        if content.fields.spec.volume_snapshot_ref.uid.is_empty() {
+        if content.fields.spec.volume_snapshot_ref.uid.is_empty() || content.is_kept() {
             let mut tree = content.object.tree();
+            unmark(&mut tree);
             tree["spec"]["volumeSnapshotRef"]["uid"] = (*snapshot.object.meta.uid).into();
             return self.writes.push(Write::put_exact(CONTENTS, content.object, "", tree));
         }
@@ -225,7 +229,7 @@ impl Binder<'_> {
         self.writes.extend(Write::status(SNAPSHOTS, snapshot.object, &change));
     }
 
-    /// Deletes the content of a deleted snapshot, and then lets the snapshot go.
+    /// Deletes or keeps the content of a deleted snapshot, and then lets the snapshot go.
     fn finalize(&mut self, snapshot: &Snapshot<'_>, content: Option<&Content<'_>>) {
         let object = snapshot.object;
         if !object.meta.has_finalizer(FINALIZER) {
@@ -246,12 +250,28 @@ impl Binder<'_> {
             return self.plan.events.push(event);
         }
 
-        let doomed =
-            content.filter(|it| it.fields.has_delete_policy() && !it.object.meta.deleting());
+        let doomed = content.filter(|it| {
+            it.fields.has_delete_policy() && !it.object.meta.deleting() && !it.is_kept()
+        });
+        if let Some(plan) = doomed.filter(|_| has_data).and_then(|it| self.keep(it)) {
+            self.plan = core::mem::replace(&mut self.plan, Plan::none()).after_independent(plan);
+            return;
+        }
+
         self.writes.push(match doomed {
             Some(content) => Write::delete(CONTENTS, content.object).if_unchanged(content.object),
             None => Write::put_exact(SNAPSHOTS, object, "", without_finalizer(object, FINALIZER)),
         });
+    }
+
+    /// Begins to keep a content that would be deleted along with its namespace.
+    fn keep(&self, content: &Content<'_>) -> Option<Plan> {
+        let name = &*content.fields.spec.volume_snapshot_ref.namespace;
+        let namespace = self.cache.get(NAMESPACES, &ObjectKey::new("", name));
+        // A content that names its data only shares it with the one that has taken it.
+        let is_due =
+            namespace.is_none_or(|it| it.meta.deleting()) && content.fields.volume().is_some();
+        is_due.then(|| keep_snapshot(self.cache, content.object, self.ctx))?
     }
 
     /// Reports why a snapshot cannot be taken now.
@@ -266,18 +286,18 @@ impl Binder<'_> {
 
         // Upstream's controller would write its own error again, without end.
         if current.is_none_or(|current| current.starts_with(ERROR_PREFIX)) {
-            let change = content::error_status(&message, self.now);
+            let change = content::error_status(&message, self.ctx.now);
             self.writes.extend(Write::status(SNAPSHOTS, snapshot.object, &change));
         }
         self.plan.events.push(snapshot.event(EventKind::Warning, "SnapshotPending", why));
     }
 
     fn warn_if_unanswered(&mut self, snapshot: &Snapshot<'_>) {
-        let created = snapshot.object.meta.creation_timestamp.unwrap_or(self.now);
+        let created = snapshot.object.meta.creation_timestamp.unwrap_or(self.ctx.now);
         if snapshot.fields.status.is_some() {
             return;
         }
-        if self.now.duration_since(created) < UNANSWERED {
+        if self.ctx.now.duration_since(created) < UNANSWERED {
             self.plan.retry_after = Some(RECHECK);
             return;
         }
@@ -329,6 +349,10 @@ fn new_content(
     let ObjectKey { namespace, name } = &*snapshot.object.key;
     let mut annotations = quota::annotations(volume.facts::<PersistentVolume>());
     annotations[MAX_PAUSE_MS] = max_pause(class)?.as_millis().to_string().into();
+    // The setting outlives the volume.
+    if let Ok(setting) = annotation(volume, KEEP_DELETED).parse::<bool>() {
+        annotations[KEEP_DELETED] = setting.to_string().into();
+    }
 
     Ok(json!({"apiVersion": CONTENTS.api_version, "kind": "VolumeSnapshotContent",
     "metadata": {"name": snapshot.content_name(), "annotations": annotations,

@@ -1,7 +1,7 @@
 //! Has a VolumeSnapshotContent's node take, check and remove its data.
 //!
 //! A snapshot that its node has failed to take is not tried again, because each attempt may pause
-//! the Pods.
+//! the Pods. One that has run out of space before the pause is.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ use knarr_views_core as api;
 use super::{CLAIMS, Content, ERROR_PREFIX, NODES, PODS, Snapshot, VOLUMES, quota};
 use crate::csi::{with_finalizer, without_finalizer};
 use crate::facts::{BY_VOLUME_CLAIM, Pod};
-use crate::local_path_provisioner::{annotation, bound_volume, is_ephemeral, is_ours};
+use crate::local_path_provisioner::{annotation, bound_volume, expire, is_ephemeral, is_ours};
 
 /// Upstream's finalizer, which its controller adds and a driver's sidecar removes.
 pub(super) const FINALIZER: &str =
@@ -42,6 +42,8 @@ const GATHER_CONTENTS: SignedDuration = SignedDuration::from_secs(60);
 const POLL: Duration = Duration::from_millis(250);
 /// The first delay after a request has failed.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
+/// The first delay after a copy has run out of space.
+const FIRST_NEW_ATTEMPT: Duration = Duration::from_secs(15);
 /// The longest message of a node that is stored.
 const MAX_MESSAGE: usize = 1000;
 
@@ -78,6 +80,9 @@ impl Sidecar<'_> {
         }
         if !object.meta.has_finalizer(FINALIZER) {
             return Continue(self.update(with_finalizer(object, FINALIZER)));
+        }
+        if self.snapshot.is_none() && self.content.is_kept() && fields.has_delete_policy() {
+            return Continue(expire(object, self.ctx));
         }
         self.delete_if_orphaned()?;
 
@@ -154,6 +159,7 @@ impl Sidecar<'_> {
             Ok(SnapshotState::Ready(info)) => self.report_taken(volume, &info, &others),
             Ok(SnapshotState::Failed(why)) => self.fail(&why),
             Ok(SnapshotState::Pending | SnapshotState::Absent) => Plan::none().again_after(POLL),
+            Ok(SnapshotState::Postponed(why)) => self.report(&why).back_off(FIRST_NEW_ATTEMPT),
             Err(why) => self.report(&why).back_off(FIRST_RETRY),
         })
     }
@@ -292,8 +298,10 @@ impl Sidecar<'_> {
             Ok(SnapshotState::Pending | SnapshotState::Absent) => {
                 self.report(&format!("its data is missing on node {:?}", data.node))
             }
-            Ok(SnapshotState::Failed(_)) | Err(_) if is_ready => Plan::none(),
-            Ok(SnapshotState::Failed(why)) | Err(why) => self.report(&why),
+            _ if is_ready => Plan::none(),
+            Ok(SnapshotState::Failed(why) | SnapshotState::Postponed(why)) | Err(why) => {
+                self.report(&why)
+            }
         };
         Continue(plan.back_off(FIRST_RETRY))
     }

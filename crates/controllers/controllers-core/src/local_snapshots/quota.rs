@@ -39,15 +39,16 @@ fn usage(class: &str, bytes: i64) -> ResourceList {
     names.into_iter().map(|name| (name, Quantity::from_bytes(bytes))).collect()
 }
 
-/// The usage of a namespace's snapshots. Like a retained volume, a retained content counts only
-/// while it is bound.
+/// The usage of a namespace's snapshots. Like a retained volume, a retained or kept content counts
+/// only while it is bound.
 fn usage_of_snapshots(cache: &InformerCache, namespace: &str) -> ResourceList {
     let mut total = ResourceList::new();
     for content in Content::in_namespace(cache, namespace) {
         let reference = &content.fields.spec.volume_snapshot_ref;
         let snapshot = cache.get(super::SNAPSHOTS, &reference.key());
         let is_bound = snapshot.is_some_and(|snapshot| snapshot.meta.uid == reference.uid);
-        if content.has_failed() || !(is_bound || content.fields.has_delete_policy()) {
+        let is_being_removed = content.fields.has_delete_policy() && !content.is_kept();
+        if content.has_failed() || !(is_bound || is_being_removed) {
             continue;
         }
 

@@ -21,6 +21,7 @@ use super::{Code, Comparison, Consequence, abbreviated};
 use crate::workloads::{reference, uid};
 use crate::{CLAIMS, CLASSES, NODES, VOLUMES};
 
+const NAMESPACES: Resource = Resource::new("v1", "namespaces");
 /// What every namespace has, or what only describes other objects.
 const ROUTINE_RESOURCES: [&str; 3] = ["endpoints", "events", "leases"];
 const ROUTINE_NAMES: [&str; 2] = ["default", "kube-root-ca.crt"];
@@ -84,7 +85,15 @@ fn volume_consequences(comparison: &Comparison<'_>, state: &State) -> Vec<Conseq
         if content.as_ref().is_none_or(|it| text(it, "/spec/deletionPolicy") == "Delete") {
             let object = reference("volumesnapshot", snapshot);
             let deleted = Consequence::new(Code::DataDeleted, object, "be deleted with its data");
-            found.push(deleted.uncertain_if(content.is_none()));
+            // The controller that would keep it does not run in the copy.
+            let namespace = ObjectKey::new("", key_of(snapshot).namespace);
+            let is_namespace_deleted = state
+                .get(NAMESPACES, &namespace)
+                .is_none_or(|it| Object(&it).metadata().is_terminating());
+            found.push(match is_namespace_deleted {
+                true => deleted.detail("its data is kept for a time if its volume's would be"),
+                false => deleted.uncertain_if(content.is_none()),
+            });
         }
     }
     found

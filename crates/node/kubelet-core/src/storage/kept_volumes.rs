@@ -1,18 +1,18 @@
 //! When a node gives up the local volumes that are kept after their claims' deletion.
 //!
-//! They go oldest first, at a margin before the eviction thresholds. Until then their space counts
-//! as free, so a claim is not refused because of them, and a mere request purges nothing.
+//! They go at the eviction thresholds: each time the oldest of the namespace that holds the most.
+//! Until then their space counts as free, so no claim or snapshot is refused because of them, and a
+//! mere request purges nothing.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 
 use jiff::{SignedDuration, Timestamp};
 
 use crate::node::eviction::{DiskUse, Observation, Signal, Threshold};
 
-/// The margin above the highest eviction threshold, in percent of the capacity.
-const MARGIN_PERCENT: i64 = 5;
 /// Volumes are spared while they would together free at most this percentage of a deficit.
 const NEGLIGIBLE_PERCENT: i64 = 1;
 /// A Node's annotation, from its kubelet: `true` while the disk of its volume directory
@@ -28,6 +28,8 @@ const SETTLING: SignedDuration = SignedDuration::from_secs(30);
 pub struct KeptVolume {
     /// The PersistentVolume's name.
     pub name: String,
+    /// Equal for the volumes of one namespace.
+    pub holder: usize,
     /// The device number of its file system.
     pub device: u64,
     /// The [`deficit`] of that file system.
@@ -36,23 +38,34 @@ pub struct KeptVolume {
     pub usage: Option<DiskUse>,
 }
 
-/// The bytes and inodes that a file system lacks to be clear of the thresholds by the margin.
+/// The free bytes and inodes below which a disk causes evictions.
+pub fn eviction_reserve(
+    thresholds: &[Threshold],
+    bytes: Observation,
+    inodes: Option<Observation>,
+) -> DiskUse {
+    let highest = |seen: Observation, signals: [Signal; 2]| {
+        let relevant = thresholds.iter().filter(|threshold| signals.contains(&threshold.signal));
+        relevant.map(|threshold| threshold.value.of(seen.capacity).value()).max().unwrap_or(0)
+    };
+
+    let inode_signals = [Signal::NodeFsInodesFree, Signal::ImageFsInodesFree];
+    DiskUse {
+        bytes: highest(bytes, [Signal::NodeFsAvailable, Signal::ImageFsAvailable]),
+        inodes: inodes.map_or(0, |seen| highest(seen, inode_signals)),
+    }
+}
+
+/// The bytes and inodes that a file system lacks to be clear of the thresholds.
 pub fn deficit(
     thresholds: &[Threshold],
     bytes: Observation,
     inodes: Option<Observation>,
 ) -> DiskUse {
-    let lacking = |seen: Observation, signals: [Signal; 2]| {
-        let relevant = thresholds.iter().filter(|threshold| signals.contains(&threshold.signal));
-        let highest = relevant.map(|threshold| threshold.value.of(seen.capacity).value()).max();
-        let wanted = highest.unwrap_or(0).saturating_add(seen.capacity / 100 * MARGIN_PERCENT);
-        wanted.saturating_sub(seen.available).max(0)
-    };
-
-    let inode_signals = [Signal::NodeFsInodesFree, Signal::ImageFsInodesFree];
+    let least = eviction_reserve(thresholds, bytes, inodes);
     DiskUse {
-        bytes: lacking(bytes, [Signal::NodeFsAvailable, Signal::ImageFsAvailable]),
-        inodes: inodes.map_or(0, |seen| lacking(seen, inode_signals)),
+        bytes: least.bytes.saturating_sub(bytes.available).max(0),
+        inodes: inodes.map_or(0, |seen| least.inodes.saturating_sub(seen.available).max(0)),
     }
 }
 
@@ -62,25 +75,10 @@ pub fn reserve(
     bytes: Observation,
     inodes: Option<Observation>,
 ) -> DiskUse {
-    let full = |seen: Observation| Observation { available: 0, ..seen };
-    let least = deficit(thresholds, full(bytes), inodes.map(full));
     // Pods keep writing while the copy exists.
-    DiskUse {
-        bytes: least.bytes.saturating_add(bytes.capacity / 100),
-        inodes: least.inodes.saturating_add(inodes.map_or(0, |it| it.capacity / 100)),
-    }
-}
-
-/// The free bytes and inodes below which a disk causes evictions.
-pub fn eviction_reserve(
-    thresholds: &[Threshold],
-    bytes: Observation,
-    inodes: Option<Observation>,
-) -> DiskUse {
-    let full = |seen: Observation| Observation { available: 0, ..seen };
-    let margin = |seen: Observation| seen.capacity / 100 * MARGIN_PERCENT;
-    let least = deficit(thresholds, full(bytes), inodes.map(full));
-    DiskUse { bytes: least.bytes - margin(bytes), inodes: least.inodes - inodes.map_or(0, margin) }
+    let margin =
+        DiskUse { bytes: bytes.capacity / 100, inodes: inodes.map_or(0, |it| it.capacity / 100) };
+    eviction_reserve(thresholds, bytes, inodes).plus(margin)
 }
 
 /// Whether a [`deficit`] calls for giving up volumes.
@@ -97,20 +95,38 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// The oldest volumes of each file system that cover its deficit. `volumes` are oldest first.
+    /// The volumes of each file system that cover its deficit. `volumes` are oldest first.
     pub fn select(&mut self, volumes: &[KeptVolume], now: Timestamp) -> &[String] {
         let exists = |name: &String| volumes.iter().any(|volume| volume.name == *name);
         if !self.selected.iter().all(exists) {
             self.removed_at = Some(now);
         }
 
-        let mut selected = covering(volumes);
+        let mut selected = covering(&largest_holder_first(volumes));
         if self.removed_at.is_some_and(|at| now.duration_since(at).abs() < SETTLING) {
             selected.retain(|name| self.selected.contains(name));
         }
         self.selected = selected;
         &self.selected
     }
+}
+
+/// The order in which volumes go, if each is the oldest of the holder that then has the most.
+fn largest_holder_first(volumes: &[KeptVolume]) -> Vec<KeptVolume> {
+    let mut held = BTreeMap::new();
+    let mut ranked = Vec::new();
+
+    // When a volume's turn comes, its holder has it and the newer ones.
+    for (index, volume) in volumes.iter().enumerate().rev() {
+        let lacks_bytes = volume.deficit.bytes > 0;
+        let size = volume.usage.map(|usage| if lacks_bytes { usage.bytes } else { usage.inodes });
+        let total: &mut i64 = held.entry((volume.device, volume.holder)).or_default();
+        *total = total.saturating_add(size.unwrap_or(i64::MAX));
+        ranked.push((Reverse(*total), index));
+    }
+
+    ranked.sort_unstable();
+    ranked.into_iter().map(|(_, index)| volumes[index].clone()).collect()
 }
 
 /// What is left to free on one disk.
@@ -140,11 +156,11 @@ fn covering(volumes: &[KeptVolume]) -> Vec<String> {
             disk.spared.push(volume.name.clone());
             disk.spared_usage = total;
         } else if !is_low(remaining(disk.deficit, disk.spared_usage)) {
-            // The older ones are enough after all, so this one stays.
+            // The earlier ones are enough after all, so this one stays.
             names.append(&mut disk.spared);
             disk.deficit = DiskUse::default();
         } else {
-            // A volume of unknown size may be enough, so newer ones wait until it is gone.
+            // A volume of unknown size may be enough, so later ones wait until it is gone.
             disk.deficit = remaining(disk.deficit, volume.usage.unwrap_or(disk.deficit));
             names.push(volume.name.clone());
         }
@@ -190,7 +206,8 @@ mod tests {
     }
 
     fn volume(name: &str, device: u64, deficit: i64, usage: Option<i64>) -> KeptVolume {
-        KeptVolume { name: name.into(), device, deficit: bytes(deficit), usage: usage.map(bytes) }
+        let usage = usage.map(bytes);
+        KeptVolume { name: name.into(), holder: 0, device, deficit: bytes(deficit), usage }
     }
 
     fn at(second: i64) -> Timestamp {
@@ -198,13 +215,37 @@ mod tests {
     }
 
     #[test]
-    fn disk_is_low_five_percent_before_the_highest_threshold() {
+    fn disk_is_low_at_the_highest_threshold() {
         let config = ThresholdConfig { hard: default_hard(), ..ThresholdConfig::default() };
         let thresholds = config.thresholds().unwrap();
         let free = |available| Observation { available, capacity: 1000 };
         let check = |bytes, inodes| is_low(deficit(&thresholds, free(bytes), Some(free(inodes))));
 
-        assert_eq!([check(200, 100), check(199, 100), check(200, 99)], [false, true, true]);
+        assert_eq!([check(150, 50), check(149, 50), check(150, 49)], [false, true, true]);
+    }
+
+    #[test]
+    fn only_the_default_thresholds_are_capped_on_a_large_disk() {
+        let gibibytes = |hard| {
+            let thresholds = ThresholdConfig { hard, ..ThresholdConfig::default() }.thresholds();
+            let disk = Observation { available: 0, capacity: 2000 << 30 };
+            eviction_reserve(&thresholds.unwrap(), disk, None).bytes >> 30
+        };
+        assert_eq!(gibibytes(default_hard()), 15);
+        assert_eq!(gibibytes([("nodefs.available".into(), "10%".into())].into()), 200);
+    }
+
+    #[test]
+    fn largest_holder_gives_way_first() {
+        let selected = |deficit| {
+            let sizes = [("a1", 0, 30), ("b1", 1, 20), ("b2", 1, 20), ("b3", 1, 20)];
+            let volumes = sizes.map(|(name, holder, size)| KeptVolume {
+                holder,
+                ..volume(name, 1, deficit, Some(size))
+            });
+            Selector::default().select(&volumes, at(0)).join(" ")
+        };
+        assert_eq!([20, 40, 41].map(selected), ["b1", "b1 b2", "b1 b2 a1"]);
     }
 
     #[test]

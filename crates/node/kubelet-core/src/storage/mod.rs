@@ -7,6 +7,7 @@ pub mod fstab;
 pub mod kept_volumes;
 pub mod mount_checks;
 pub mod node_mounts;
+pub mod overgrown_volumes;
 pub mod pod_certificates;
 pub mod services;
 mod sources;

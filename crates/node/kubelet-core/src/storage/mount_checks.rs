@@ -61,6 +61,11 @@ impl<'a> NewVolumes<'a> {
         self.0.contains_key(name)
     }
 
+    /// The names of their PersistentVolumes.
+    pub fn names(&self) -> impl Iterator<Item = &'a str> {
+        self.0.values().map(|volume| volume.metadata().name())
+    }
+
     /// Whether [`Self::check`] reads the Node.
     pub fn needs_node(&self) -> bool {
         self.0.values().any(|volume| volume.spec().node_affinity().required().is_set())

@@ -1,5 +1,6 @@
 //! Makes snapshots and clones of the node's volumes. All of it blocks.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::{fs, io};
 
 use knarr_copier::{Limits, NoWriters, Pause, Snapshot, Stage, copy_tree, snapshot, update_stages};
 use knarr_cri::RuntimeService;
-use knarr_kubelet_core::eviction::Threshold;
+use knarr_kubelet_core::eviction::{DiskUse, Threshold};
 use knarr_kubelet_core::kept_volumes::{eviction_reserve, reserve};
 use knarr_kubelet_core::volume_plugins::LOCAL_VOLUMES;
 use knarr_mount::remove_dir_all;
@@ -69,16 +70,22 @@ impl Copier {
         Ok(self.mounts()?.iter().any(|volumes| volumes.contains(volume)))
     }
 
-    /// Limits that keep a copy in `dir` from causing evictions, or the purge of kept volumes.
+    /// Limits that keep a copy in `dir` from causing evictions. Kept volumes give way to it.
     pub(super) fn limits(&self, dir: &Path, cancel: Arc<AtomicBool>) -> io::Result<Limits> {
         let disk = machine::file_system(dir)?;
         let reserve = reserve(&self.thresholds, disk.bytes, disk.inodes);
-        Ok(Limits {
-            cancel,
-            reserved_bytes: reserve.bytes.unsigned_abs(),
-            reserved_inodes: reserve.inodes.unsigned_abs(),
+        Ok(Limits { cancel, ..self.leaving(reserve, dir) })
+    }
+
+    /// Limits that leave `reserve` of the disk of `dir` free, counting its kept volumes as free.
+    fn leaving(&self, reserve: DiskUse, dir: &Path) -> Limits {
+        let kept = self.dirs.kept_usage(dir);
+        let rest = |reserve: i64, kept: i64| reserve.saturating_sub(kept).max(0).unsigned_abs();
+        Limits {
+            reserved_bytes: rest(reserve.bytes, kept.bytes),
+            reserved_inodes: rest(reserve.inodes, kept.inodes),
             ..Limits::default()
-        })
+        }
     }
 
     /// Creates a volume: see [`VolumeDirs::create`].
@@ -103,15 +110,7 @@ impl Copier {
         let parent = dir.parent().unwrap_or(dir);
         let disk = machine::file_system(parent)?;
         let reserve = eviction_reserve(&self.thresholds, disk.bytes, disk.inodes);
-        let kept = self.dirs.kept_usage(parent);
-        let rest = |reserve: i64, kept: i64| reserve.saturating_sub(kept).max(0).unsigned_abs();
-        Ok(Limits {
-            cancel,
-            max_bytes: Some(size),
-            reserved_bytes: rest(reserve.bytes, kept.bytes),
-            reserved_inodes: rest(reserve.inodes, kept.inodes),
-            ..Limits::default()
-        })
+        Ok(Limits { cancel, max_bytes: Some(size), ..self.leaving(reserve, parent) })
     }
 
     fn clone_into(
@@ -147,6 +146,8 @@ impl Copier {
     }
 
     /// Takes snapshots of one instant. Each is incomplete until [`VolumeDirs::commit`].
+    ///
+    /// An error of the kind `StorageFull` has paused no Pod.
     pub(super) fn take(
         &self,
         snapshots: &[NewSnapshot],
@@ -197,7 +198,7 @@ impl Copier {
                 bytes: index.map_or(0, |index| taken.bytes[index]),
                 volumes: volumes.clone(),
             };
-            self.dirs.write_origin(name, &Origin::Snapshot(info))?;
+            self.dirs.write_origin(name, &Origin::Snapshot(info)).map_err(io::Error::other)?;
         }
         Ok(())
     }
@@ -206,9 +207,15 @@ impl Copier {
         let volumes: Vec<String> = trees.iter().map(|tree| tree.volume.to_owned()).collect();
         let paths: Vec<_> = trees.iter().map(|it| (&*it.source, &*it.target, &it.limits)).collect();
 
-        let taken = snapshot(&paths, |last_pass| self.pause(&volumes, max_pause, last_pass));
-        taken
-            .map_err(|error| explain_timeout(error, max_pause, "maxPause in a VolumeSnapshotClass"))
+        let has_paused = Cell::new(false);
+        let taken = snapshot(&paths, |last_pass| {
+            has_paused.set(true);
+            self.pause(&volumes, max_pause, last_pass)
+        });
+        taken.map_err(|error| match error.kind() {
+            io::ErrorKind::StorageFull if has_paused.get() => io::Error::other(error),
+            _ => explain_timeout(error, max_pause, "maxPause in a VolumeSnapshotClass"),
+        })
     }
 
     /// Updates the snapshots from which standby copies are sent, and returns their instant.

@@ -139,6 +139,9 @@ impl Jobs {
         let job =
             Job::start(sources, move |cancel| match copier.take(&snapshots, max_pause, &cancel) {
                 Ok(()) => Creation::Ready(String::new()),
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                    Creation::Unavailable(error.to_string())
+                }
                 Err(error) => Creation::Failed(error.to_string()),
             });
         jobs.extend(names.into_iter().map(|name| (name, job.clone())));

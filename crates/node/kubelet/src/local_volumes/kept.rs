@@ -11,20 +11,22 @@ use std::{fs, io};
 use knarr_client::PatchType;
 use knarr_informer::Scope;
 use knarr_json_core::{Value, json};
-use knarr_kubelet_core::eviction::{DiskUse, Threshold};
+use knarr_kubelet_core::eviction::DiskUse;
 use knarr_kubelet_core::kept_volumes::{KeptVolume, Selector, deficit, is_low};
 use knarr_mount::disk_usage;
-use knarr_pod_api_core::kept_volumes::{NODE_GIVE_UP, NODE_KEPT, listed};
+use knarr_pod_api_core::kept_volumes::{NODE_GIVE_UP, NODE_KEPT, NODE_KEPT_HOLDERS, listed};
 use knarr_pod_api_core::local_volumes::{is_volume_name, released_volumes};
+use knarr_pod_api_core::volume_snapshots::is_snapshot_name;
 use knarr_reconcile_core::Change;
 use knarr_views_core as api;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::{DIR, VolumeDirs, dirs};
+use super::{DIR, VolumeDirs, dirs, tolerate_excess};
 use crate::agent::{Node, NodeConfig, blocking};
 use crate::files::absent;
+use crate::machine::FileSystem;
 use crate::node_status::own_key;
 use crate::{NODES, machine, now};
 
@@ -37,6 +39,8 @@ const PERIOD: Duration = Duration::from_secs(10);
 #[derive(Clone, PartialEq)]
 struct Lists {
     kept: Vec<String>,
+    /// The holder of each. A server of an earlier release names none.
+    holders: Vec<usize>,
     released: Vec<String>,
     /// The value of [`NODE_GIVE_UP`].
     given_up: Option<String>,
@@ -45,9 +49,11 @@ struct Lists {
 impl Lists {
     fn of(node: &Value) -> Self {
         let node = api::Node(node);
-        let kept = listed(node, NODE_KEPT).filter(|name| is_volume_name(name));
+        let kept =
+            listed(node, NODE_KEPT).filter(|name| is_volume_name(name) || is_snapshot_name(name));
         Self {
             kept: kept.map(str::to_owned).collect(),
+            holders: listed(node, NODE_KEPT_HOLDERS).map_while(|it| it.parse().ok()).collect(),
             released: released_volumes(node).map(str::to_owned).collect(),
             given_up: node.metadata().annotation(NODE_GIVE_UP).map(str::to_owned),
         }
@@ -100,8 +106,14 @@ async fn check(node: &Node, lists: Lists, selector: &mut Selector) {
     let reported = lists.given_up.clone();
     let has_volumes = !lists.kept.is_empty();
     let volume_dirs = dirs(&node.config);
-    let thresholds = node.config.eviction.thresholds.clone();
-    let volumes = blocking(move || volume_dirs.survey(&lists, &thresholds)).await;
+    let surveyed = blocking(move || volume_dirs.survey(&lists)).await;
+
+    let with_deficit = |(volume, mut disk): (KeptVolume, FileSystem)| {
+        tolerate_excess(node, &mut disk);
+        let deficit = deficit(&node.config.eviction.thresholds, disk.bytes, disk.inodes);
+        KeptVolume { deficit, ..volume }
+    };
+    let volumes: Vec<KeptVolume> = surveyed.into_iter().map(with_deficit).collect();
 
     // Even an empty list tells the provisioner that this kubelet watches its disks.
     let given_up = has_volumes.then_some(selector.select(&volumes, now()).join(","));
@@ -119,6 +131,16 @@ async fn check(node: &Node, lists: Lists, selector: &mut Selector) {
 impl VolumeDirs {
     fn record(&self, name: &str) -> PathBuf {
         self.0.join(format!("{RECORD}{name}"))
+    }
+
+    pub(super) fn is_kept(&self, name: &str) -> bool {
+        self.record(name).exists()
+    }
+
+    /// The file system of a volume that has a directory.
+    pub(super) fn disk_of(&self, name: &str) -> io::Result<FileSystem> {
+        // A directory with a quota reports that as its disk.
+        machine::file_system(&self.path(name).join(".."))
     }
 
     fn recorded_usage(&self, name: &str) -> Option<DiskUse> {
@@ -144,21 +166,22 @@ impl VolumeDirs {
         fs::write(self.record(name), text)
     }
 
-    /// Updates the records, and returns the volumes whose removal would free space.
-    fn survey(&self, lists: &Lists, thresholds: &[Threshold]) -> Vec<KeptVolume> {
+    /// Updates the records, and returns the volumes whose removal would free space, each with its
+    /// disk and without a deficit.
+    fn survey(&self, lists: &Lists) -> Vec<(KeptVolume, FileSystem)> {
         for name in self.names_after(RECORD).filter(|name| !lists.kept.contains(name)) {
             self.remove_record(&name);
         }
 
         let mut volumes = Vec::new();
-        for name in &lists.kept {
-            let has_record = self.record(name).exists();
+        for (index, name) in lists.kept.iter().enumerate() {
+            let has_record = self.is_kept(name);
             // Its removal has been tried. If that failed, it must not hold up the others.
             if !has_record && lists.released.contains(name) {
                 continue;
             }
 
-            let disk = match machine::file_system(&self.path(name)) {
+            let disk = match self.disk_of(name) {
                 Ok(disk) => disk,
                 // No Pod has used it, or its disk is not mounted.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -171,12 +194,14 @@ impl VolumeDirs {
                 warn!(name, %error, "failed to record the size of a kept volume");
             }
 
-            volumes.push(KeptVolume {
+            let volume = KeptVolume {
                 name: name.clone(),
+                holder: lists.holders.get(index).copied().unwrap_or_default(),
                 device: disk.device,
-                deficit: deficit(thresholds, disk.bytes, disk.inodes),
+                deficit: DiskUse::default(),
                 usage: self.recorded_usage(name),
-            });
+            };
+            volumes.push((volume, disk));
         }
         volumes
     }
@@ -221,7 +246,7 @@ mod tests {
             fs::create_dir_all(dirs.path(name).join("data")).unwrap();
         }
         let inodes_with = |kept: &str| {
-            dirs.survey(&Lists::of(&json!({"metadata": {"annotations": {NODE_KEPT: kept}}})), &[]);
+            dirs.survey(&Lists::of(&json!({"metadata": {"annotations": {NODE_KEPT: kept}}})));
             dirs.kept_usage(state.path()).inodes
         };
 

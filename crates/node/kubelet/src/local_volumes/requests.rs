@@ -99,9 +99,8 @@ async fn snapshot(node: &Node, request: SnapshotRequest) -> Result<SnapshotState
             match node.volume_jobs.take(Copier::of(node), snapshots, max_pause).await {
                 Creation::Ready(_) => name,
                 Creation::Pending => return Ok(SnapshotState::Pending),
-                Creation::Failed(why) | Creation::Unavailable(why) => {
-                    return Ok(SnapshotState::Failed(why));
-                }
+                Creation::Unavailable(why) => return Ok(SnapshotState::Postponed(why)),
+                Creation::Failed(why) => return Ok(SnapshotState::Failed(why)),
             }
         }
         SnapshotRequest::Get { name } if is_snapshot_name(&name) => name,

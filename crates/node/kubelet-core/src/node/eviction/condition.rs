@@ -8,7 +8,11 @@ use knarr_pod_api_core::placement::Toleration;
 use knarr_typed_core::Pod;
 
 use super::{REASON, is_critical};
-use crate::pod::Rejection;
+use crate::pod::{Rejection, used_volumes};
+
+/// The taint of a node with `DiskPressure`.
+pub const DISK_PRESSURE_TAINT: &str = "node.kubernetes.io/disk-pressure";
+const MEMORY_PRESSURE_TAINT: &str = "node.kubernetes.io/memory-pressure";
 
 /// A node pressure condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,8 +78,8 @@ pub fn node_conditions(held: &BTreeSet<NodeConditionType>) -> [NodeCondition; 3]
     })
 }
 
-/// Admission under node pressure. Critical Pods are always admitted; others only if the sole
-/// pressure is on memory and they are not BestEffort or tolerate it.
+/// Admission under node pressure. Critical Pods are always admitted. If the sole pressure is on
+/// memory, so are those that are not BestEffort or tolerate it; if it is on the disk, cleanup Pods.
 ///
 /// # Errors
 /// The reason for rejecting the Pod.
@@ -85,9 +89,15 @@ pub fn admit(pod: &Pod, conditions: &BTreeSet<NodeConditionType>) -> Result<(), 
         class == Some("BestEffort")
     };
 
-    let is_memory_only = conditions.iter().eq([&NodeConditionType::MemoryPressure]);
-    let is_tolerated = is_memory_only && (!is_best_effort() || tolerates_memory_pressure(pod));
-    if conditions.is_empty() || is_critical(pod) || is_tolerated {
+    let is_tolerated = match Vec::from_iter(conditions)[..] {
+        [] => true,
+        [NodeConditionType::MemoryPressure] => {
+            !is_best_effort() || tolerates(pod, MEMORY_PRESSURE_TAINT)
+        }
+        [NodeConditionType::DiskPressure] => is_cleanup_pod(pod),
+        _ => false,
+    };
+    if is_critical(pod) || is_tolerated {
         return Ok(());
     }
 
@@ -100,10 +110,20 @@ pub fn admit(pod: &Pod, conditions: &BTreeSet<NodeConditionType>) -> Result<(), 
     })
 }
 
-fn tolerates_memory_pressure(pod: &Pod) -> bool {
+/// Whether a Pod may start on a full disk, so that its user can delete the files of a claim. It has
+/// no controller, so nothing replaces it if it is evicted.
+#[must_use]
+pub fn is_cleanup_pod(pod: &Pod) -> bool {
+    let mut owners = pod.metadata.owner_references.iter().flatten();
+    !owners.any(|owner| owner.controller == Some(true))
+        && used_volumes(pod).any(|volume| volume.persistent_volume_claim.is_some())
+        && tolerates(pod, DISK_PRESSURE_TAINT)
+}
+
+fn tolerates(pod: &Pod, taint: &str) -> bool {
     let tolerations = pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten());
     let mut tolerations = tolerations.filter_map(|toleration| {
         knarr_json_core::from_value::<Toleration>(knarr_json_core::to_value(toleration).ok()?).ok()
     });
-    tolerations.any(|one| one.tolerates("node.kubernetes.io/memory-pressure", "", "NoSchedule"))
+    tolerations.any(|one| one.tolerates(taint, "", "NoSchedule"))
 }

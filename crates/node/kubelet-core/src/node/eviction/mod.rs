@@ -2,7 +2,8 @@
 //!
 //! The shell samples the node every ten seconds and calls [`Manager::synchronize`]. Under pressure
 //! it first reclaims unused resources, where that may help, and calls [`Manager::is_resolved`]. If
-//! the pressure remains, [`Shortage::evict`] picks one Pod to evict.
+//! the pressure remains, [`Shortage::evict`] picks one Pod to evict. Unlike upstream, it picks
+//! none for a full disk if that would not help.
 //!
 //! Invariant: the dead containers and unused images on a full disk are removed before a Pod is
 //! evicted for it, and no Pod is evicted while the previous victim is still being cleaned up.
@@ -23,7 +24,9 @@ use knarr_typed_core::Pod;
 use self::file_systems::Contents;
 use crate::pod::static_pods::is_static;
 
-pub use condition::{NodeCondition, NodeConditionType, admit, node_conditions};
+pub use condition::{
+    DISK_PRESSURE_TAINT, NodeCondition, NodeConditionType, admit, is_cleanup_pod, node_conditions,
+};
 pub use file_systems::FileSystems;
 pub use rank::{Candidate, ContainerUsage, DiskUse, PodStats};
 pub use threshold::{Signal, Threshold, ThresholdConfig, ThresholdValue, default_hard};
@@ -240,11 +243,16 @@ impl Shortage {
         self.signal.condition() == NodeConditionType::DiskPressure
     }
 
-    /// Chooses the Pod to evict: the highest ranked that is not critical.
+    /// Chooses the Pod to evict: the highest ranked that is not critical, and whose eviction helps.
     #[must_use]
     pub fn evict(&self, mut candidates: Vec<Candidate>) -> Option<Victim> {
+        candidates.retain(|candidate| !is_critical(&candidate.pod));
+        if self.is_of_disk() {
+            self.retain_helpful(&mut candidates);
+        }
         self.rank(&mut candidates);
-        let victim = candidates.into_iter().find(|candidate| !is_critical(&candidate.pod))?;
+
+        let victim = candidates.into_iter().next()?;
         let (message, annotations) = self.message(&victim);
 
         let pod_grace = victim.pod.spec.as_ref()?.termination_grace_period_seconds;

@@ -67,6 +67,12 @@ pub struct Candidate {
     pub stats: Option<PodStats>,
 }
 
+/// A Pod that uses less than this percentage of a disk's threshold is not evicted for that disk.
+const NEGLIGIBLE_PERCENT: i64 = 1;
+/// A Pod that uses this percentage is evicted even if the shortage remains. Otherwise it could fill
+/// the rest of the disk.
+const LARGE_PERCENT: i64 = 10;
+
 /// A Pod's usage of the starved resource.
 struct Usage {
     exceeds_request: bool,
@@ -108,6 +114,24 @@ impl Shortage {
             sum = stats.containers.values().map(|it| it.writable_layer).fold(sum, DiskUse::plus);
         }
         sum
+    }
+
+    /// Leaves the Pods whose eviction helps a full disk. One whose usage is unknown may.
+    pub(super) fn retain_helpful(&self, candidates: &mut Vec<Candidate>) {
+        let freed = |candidate: &Candidate| {
+            let usage = self.disk_use(candidate.stats.as_ref()?);
+            Some(if self.signal.resource() == "inodes" { usage.inodes } else { usage.bytes })
+        };
+        let threshold = self.threshold.value();
+        let uses = |percent: i64, candidate: &Candidate| {
+            freed(candidate).is_none_or(|used| used > 0 && used >= threshold / 100 * percent)
+        };
+
+        candidates.retain(|candidate| uses(NEGLIGIBLE_PERCENT, candidate));
+        let total = candidates.iter().filter_map(freed).fold(0, i64::saturating_add);
+        if self.available.value().saturating_add(total) < threshold {
+            candidates.retain(|candidate| uses(LARGE_PERCENT, candidate));
+        }
     }
 
     /// Sorts by eviction order: Pods without statistics, then those above their requests, then by

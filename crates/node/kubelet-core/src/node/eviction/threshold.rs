@@ -101,7 +101,13 @@ pub enum ThresholdValue {
     Quantity(Quantity),
     /// A fraction of the capacity, from 0 to 1.
     Percentage(f32),
+    /// A fraction of the capacity, or of [`LARGE_DISK`] if that is less.
+    CappedPercentage(f32),
 }
+
+/// The default thresholds of a larger disk are those of one with this many bytes. What a node needs
+/// to keep working does not grow with its disk.
+const LARGE_DISK: i64 = 100 << 30;
 
 impl ThresholdValue {
     /// Reads `10%` or `1Gi`.
@@ -123,6 +129,9 @@ impl ThresholdValue {
             ThresholdValue::Quantity(quantity) => quantity.clone(),
             ThresholdValue::Percentage(part) => {
                 Quantity::from_bytes((capacity as f64 * f64::from(*part)) as i64)
+            }
+            ThresholdValue::CappedPercentage(part) => {
+                ThresholdValue::Percentage(*part).of(capacity.min(LARGE_DISK))
             }
         }
     }
@@ -146,6 +155,14 @@ impl Threshold {
     #[must_use]
     pub fn is_hard(&self) -> bool {
         self.grace_period.is_zero()
+    }
+
+    fn cap_bytes(&mut self) {
+        if let ThresholdValue::Percentage(part) = self.value
+            && matches!(self.signal, Signal::NodeFsAvailable | Signal::ImageFsAvailable)
+        {
+            self.value = ThresholdValue::CappedPercentage(part);
+        }
     }
 
     /// The threshold that containerfs inherits from this one, if this one is of nodefs.
@@ -198,6 +215,10 @@ impl ThresholdConfig {
     /// If the input is invalid; the message is user-facing.
     pub fn thresholds(&self) -> Result<Vec<Threshold>, ConfigError> {
         let mut parsed = thresholds(&self.hard)?;
+        if self.hard == default_hard() {
+            parsed.iter_mut().for_each(Threshold::cap_bytes);
+        }
+
         for signal in self.soft_grace_period.keys().chain(self.minimum_reclaim.keys()) {
             Signal::parse(signal)?;
         }
@@ -239,7 +260,9 @@ fn thresholds(statements: &BTreeMap<String, String>) -> Result<Vec<Threshold>, S
         let value = ThresholdValue::parse(text).map_err(|error| format!("{name}: {error}"))?;
         let is_valid = match &value {
             ThresholdValue::Quantity(quantity) => quantity.signum() > 0,
-            ThresholdValue::Percentage(part) => (0.0..=1.0).contains(part),
+            ThresholdValue::Percentage(part) | ThresholdValue::CappedPercentage(part) => {
+                (0.0..=1.0).contains(part)
+            }
         };
         if !is_valid {
             let range = "a threshold must be a positive quantity, or from 0% to 100%";
