@@ -4,7 +4,7 @@
 use std::fs;
 use std::process::Command;
 
-use knarr_e2e::{Machine, Outcome, Running, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
 use rustix::process::Signal;
 
 const SERVER: &str = "kube-apiserver @data @kubeconfig --bind-address 127.0.0.1";
@@ -370,4 +370,53 @@ mod long {
             assert!(urls.iter().rev().take(1).all(|url| check(url).status.success()), "{urls:?}");
         });
     }
+}
+
+#[test]
+fn flood_of_another_tenant_does_not_displace_a_deleted_secret() {
+    alone(|machine| {
+        let server =
+            machine.start("server @data @kubeconfig --bind-address 127.0.0.1 --history-size 8Mi");
+        server.line("Ready", |line| line.starts_with("Ready"));
+        for tenant in ["a", "b"] {
+            machine.kubectl(&format!("create namespace {tenant}"));
+        }
+        let grant = |user: &str, namespace: &str| {
+            let role = "--clusterrole edit";
+            machine
+                .kubectl(&format!("create rolebinding {user} -n {namespace} {role} --user {user}"));
+        };
+        grant("early", "a");
+        eventually(PATIENCE, "the role is aggregated", || {
+            let may_get =
+                |kind| machine.try_kubectl(&format!("--as early -n a auth can-i get {kind}"));
+            ["secrets", "configmaps"].map(may_get).iter().all(|answer| answer.status.success())
+        });
+        let create = "create secret generic key -n a --from-literal k=v";
+        let then = machine.kubectl(&format!("{create} -o jsonpath={{.metadata.resourceVersion}}"));
+        machine.kubectl("delete secret key -n a");
+        grant("late", "a");
+
+        grant("flood", "b");
+        fs::write(machine.path("blob"), "x".repeat(900_000)).unwrap();
+        let blob = machine.path("blob").display().to_string();
+        machine.kubectl(&format!("--as flood -n b create configmap state --from-file {blob}"));
+        let first =
+            machine.kubectl("get configmap state -n b -o jsonpath={.metadata.resourceVersion}");
+        let read = |at: &str, args: &str| {
+            machine.try_kubectl(&format!("--server https://127.0.0.1:6443/at/{at} {args}"))
+        };
+        eventually(PATIENCE, "the flood exceeds the history's size", || {
+            for round in 0..4 {
+                machine.kubectl(&format!(
+                    "--as flood -n b label configmap state --overwrite n={round}"
+                ));
+            }
+            !read(&first, "get configmap state -n b").status.success()
+        });
+
+        assert!(read(&then, "--as early get secret key -n a").success().contains("key"));
+        assert!(read(&then, "--as late get secret key -n a").failure().contains("Forbidden"));
+        machine.knarr("undo secret/key -n a --yes @kubeconfig").success();
+    });
 }

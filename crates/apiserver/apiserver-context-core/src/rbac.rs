@@ -307,7 +307,7 @@ pub struct Rbac {
 
 impl Rbac {
     /// Adds, replaces or removes (`None`) an object.
-    pub(crate) fn put(&mut self, plural: &str, key: (String, String), object: Option<&Value>) {
+    pub fn put(&mut self, plural: &str, key: (String, String), object: Option<&Value>) {
         match (plural, object) {
             ("roles" | "clusterroles", Some(role)) => {
                 let rules = role["rules"].as_array().into_iter().flatten().map(Rule::of);

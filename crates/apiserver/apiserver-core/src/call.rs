@@ -231,8 +231,7 @@ fn hide_unreadable_history(
     if let Body::Watch(spec) = &mut response.body
         && let WatchStart::After(after) = spec.start
     {
-        let first = knarr_mvcc_core::Revision(after.0.saturating_add(1));
-        spec.hidden_until = past::hidden_until(&exchange.context(), user, info, first);
+        spec.hidden_until = past::watch_hidden_until(&exchange.context(), user, info, after);
     }
 }
 

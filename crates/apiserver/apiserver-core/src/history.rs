@@ -25,6 +25,8 @@ use crate::response::Response;
 const MAX_QUERY: usize = 4096;
 /// The number of objects that are decoded before other requests get a turn.
 const YIELD_EVERY: usize = 64;
+/// Why a version has no value.
+const TRIMMED: &str = "were trimmed to stay within --history-size";
 
 pub(crate) async fn serve(
     exchange: &Exchange,

@@ -40,6 +40,7 @@ mod managed_fields;
 pub mod multiplex;
 mod options;
 mod past;
+mod past_secrets;
 mod patch;
 pub mod pod_facts;
 mod projection;

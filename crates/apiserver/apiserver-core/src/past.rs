@@ -2,8 +2,8 @@
 //! history.
 //!
 //! A request gives the time in a header or a path prefix (`/at/WHEN/api/v1/…`). Only plain reads of
-//! stored objects and of logs are supported. Authorization uses the current rules, so a past role
-//! neither grants nor withholds access. A list at an older revision takes the same path: the
+//! stored objects and of logs are supported. Authorization uses the current rules, and for Secrets
+//! [also the past ones](crate::past_secrets). A list at an older revision takes the same path: the
 //! shell's result becomes the storage of one response.
 //!
 //! Invariant: a role in a namespace gives no access to the history of an earlier namespace of that
@@ -28,7 +28,7 @@ use knarr_mvcc_core::{KeyRange, Revision};
 use crate::call::{serves, unserved};
 use crate::response::Response;
 use crate::subresource::Subresource;
-use crate::{discovery, read, streams};
+use crate::{discovery, past_secrets, read, streams};
 
 /// The revision at which the request's namespace was created, if `at` is before it and the user
 /// may not make this request in all namespaces.
@@ -42,6 +42,24 @@ pub(crate) fn hidden_until(
     let created = lookup::stored_namespace(ctx, name)?.create_revision;
     let everywhere = || Attributes { namespace: String::new(), ..Attributes::of(info) };
     (at < created && !authz::allowed(ctx, user, &everywhere())).then_some(created)
+}
+
+/// The oldest revision at which a watch can start, if the user may not start it after `after`.
+pub(crate) fn watch_hidden_until(
+    ctx: &Context,
+    user: &User,
+    info: &RequestInfo,
+    after: Revision,
+) -> Option<Revision> {
+    hidden_until(ctx, user, info, Revision(after.0.saturating_add(1)))
+        .or_else(|| (!is_granted_since(ctx, user, info, after)).then(|| ctx.snapshot.revision()))
+}
+
+fn is_granted_since(ctx: &Context, user: &User, info: &RequestInfo, at: Revision) -> bool {
+    // Most requests end here, without a copy of their attributes.
+    info.resource != "secrets"
+        || at >= ctx.snapshot.revision()
+        || past_secrets::is_granted_since(ctx, user, &Attributes::of(info), at)
 }
 
 /// Serves a time-travel request.
@@ -117,7 +135,7 @@ pub(crate) async fn list(
             return Err(read::gone_list(info));
         }
 
-        if revision >= snapshot.oldest_readable() {
+        if revision >= snapshot.oldest_readable() && is_granted_since(&ctx, user, info, revision) {
             let (ctx, kind) = prepare_read(exchange, ctx, info, kind).await?;
             match read::serve(exchange, &ctx, request, info, &kind).await {
                 // The revision left memory during the read.
@@ -203,10 +221,19 @@ impl Lookup<'_> {
             }
         });
 
-        past.map_err(|refusal| match refusal {
+        let past = past.map_err(|refusal| match refusal {
             PastRefusal::Gone(_) if !is_time_travel => read::gone_list(self.info),
             refusal => refusal.into(),
-        })
+        })?;
+
+        let wanted = Attributes::of(self.info);
+        match past_secrets::check(self.exchange, self.user, &wanted, past.revision).await {
+            // A client lists again after that answer.
+            Err(refusal) if refusal.code == 403 && !is_time_travel => {
+                Err(read::gone_list(self.info))
+            }
+            checked => checked.map(|()| past),
+        }
     }
 
     fn time(&self, found: &PastRange) -> Option<Timestamp> {

@@ -111,6 +111,7 @@ fn refusal(error: PastError) -> PastRefusal {
     match error {
         PastError::Gone { .. }
         | PastError::RenewalsExpired { .. }
+        | PastError::Trimmed { .. }
         | PastError::Compacted(_)
         | PastError::ClockWasAhead { .. } => PastRefusal::Gone(error.to_string()),
         PastError::Future(newest) => PastRefusal::Future(newest),

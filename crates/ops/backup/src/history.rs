@@ -235,7 +235,7 @@ pub fn changes_after(data: &Path, since: u64, out: &mut impl Write) -> Result<us
 fn verb(event: &Event) -> &'static str {
     match &event.new {
         None => "delete",
-        Some(kv) if kv.version == 1 => "create",
+        Some(kv) if kv.create_revision == kv.mod_revision => "create",
         Some(_) => "update",
     }
 }

@@ -23,7 +23,7 @@ pub struct RetentionFlags {
     history_retention: Duration,
     /// Keep the local volumes of deleted claims for --history-retention.
     ///
-    /// It is on in a new cluster, and off in one that an earlier release created. The StorageClass
+    /// It is on by default, and also covers the snapshots of deleted namespaces. The StorageClass
     /// parameter keepDeleted overrides it.
     #[arg(long, value_name = "BOOL", value_parser = parse_bool)]
     #[arg(num_args = 0..=1, default_missing_value = "true")]
@@ -56,8 +56,12 @@ impl RetentionFlags {
     /// Applies the flags to `config`.
     pub fn apply_to(&self, config: StoreConfig) -> StoreConfig {
         let renewals = Some(Renewals { prefix: LEASES, age: self.lease_history_retention });
-        let archive =
-            ArchiveConfig { bytes: self.history_size, age: self.history_retention, renewals };
+        let archive = ArchiveConfig {
+            bytes: self.history_size,
+            age: self.history_retention,
+            renewals,
+            trims_writers: true,
+        };
         let memory = self.store_memory.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         let memory_bytes = memory.unwrap_or(config.memory_bytes);
         StoreConfig { archive, memory_bytes, history_cache: HistoryCache::API_SERVER, ..config }

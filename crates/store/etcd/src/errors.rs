@@ -58,6 +58,7 @@ pub(crate) fn past_read_failed(error: PastError) -> Status {
     match error {
         PastError::Gone { oldest, .. }
         | PastError::RenewalsExpired { oldest }
+        | PastError::Trimmed { oldest, .. }
         | PastError::Compacted(oldest) => refused(Refusal::Compacted(oldest)),
         PastError::Future(newest) => refused(Refusal::FutureRevision(newest)),
         error => Status::data_loss(format!("etcdserver: {error}")),

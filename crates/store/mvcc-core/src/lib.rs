@@ -40,6 +40,7 @@ mod segment;
 mod settings;
 mod snapshot;
 mod time;
+mod trim;
 mod txn;
 mod version;
 
@@ -60,4 +61,5 @@ pub use segment::{KeyHash, Segment};
 pub use settings::{Change, Settings};
 pub use snapshot::{Item, Meta, Restore, RestoreError, Walk};
 pub use time::{Mark, Marks};
+pub use trim::{Tally, Trim};
 pub use version::Version;

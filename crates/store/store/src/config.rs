@@ -63,6 +63,8 @@ pub struct ArchiveConfig {
     pub age: Duration,
     /// A shorter retention for keys that are rewritten all the time.
     pub renewals: Option<Renewals>,
+    /// Whether the size limit first [trims](knarr_mvcc_core::Trim) the largest writers' values.
+    pub trims_writers: bool,
 }
 
 /// The retention of renewals: updates of existing keys under a prefix. They take at most a quarter
@@ -78,18 +80,19 @@ pub struct Renewals {
 impl Default for ArchiveConfig {
     /// One day, because after an incident people compare with the same time yesterday.
     fn default() -> Self {
-        Self { bytes: 1 << 30, age: Duration::from_hours(24), renewals: None }
+        Self { bytes: 1 << 30, age: Duration::from_hours(24), ..Self::OFF }
     }
 }
 
 impl ArchiveConfig {
     /// Disables the archive.
-    pub const OFF: Self = Self { bytes: 0, age: Duration::ZERO, renewals: None };
+    pub const OFF: Self =
+        Self { bytes: 0, age: Duration::ZERO, renewals: None, trims_writers: false };
 
     /// The limits of the files that hold renewals.
     pub(crate) fn of_renewals(&self) -> Self {
         let age = self.renewals.map_or(self.age, |renewals| renewals.age.min(self.age));
-        Self { bytes: self.bytes / 4, age, renewals: None }
+        Self { bytes: self.bytes / 4, age, ..Self::OFF }
     }
 
     pub(crate) fn is_off(&self) -> bool {

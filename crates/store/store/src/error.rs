@@ -184,6 +184,17 @@ pub enum PastError {
         /// All renewals after this revision are available.
         oldest: Revision,
     },
+    /// The request needs a value that the archive's size limit has removed.
+    #[error(
+        "the history no longer has that version of {key}: its namespace or kind has \
+         written the most, and was trimmed to stay within --history-size"
+    )]
+    Trimmed {
+        /// The key.
+        key: String,
+        /// No earlier read of that key is sure to succeed.
+        oldest: Revision,
+    },
     /// The revision was compacted, and the read honours compaction; holds the oldest remaining
     /// revision.
     #[error("{}", Refusal::Compacted(*.0))]
@@ -223,6 +234,10 @@ pub enum PastError {
 }
 
 impl PastError {
+    pub(crate) fn trimmed(key: &[u8], oldest: Revision) -> Self {
+        Self::Trimmed { key: String::from_utf8_lossy(key).into_owned(), oldest }
+    }
+
     pub(crate) fn io(file: &str, error: &io::Error) -> Self {
         Self::Io { file: file.into(), why: error.to_string() }
     }
@@ -232,7 +247,9 @@ impl From<PastError> for WatchError {
     fn from(error: PastError) -> Self {
         match error {
             // The changes that led to the oldest known state are not retained.
-            PastError::Gone { oldest, .. } | PastError::RenewalsExpired { oldest } => {
+            PastError::Gone { oldest, .. }
+            | PastError::RenewalsExpired { oldest }
+            | PastError::Trimmed { oldest, .. } => {
                 Self::Compacted(Compacted { oldest: oldest.next() })
             }
             PastError::Compacted(oldest) => Self::Compacted(Compacted { oldest }),

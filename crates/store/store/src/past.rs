@@ -243,6 +243,9 @@ impl Past {
         };
 
         kvs.truncate(limit);
+        if let Some(kv) = kvs.iter().find(|kv| kv.is_trimmed()) {
+            return Err(PastError::trimmed(&kv.key, at.next()));
+        }
         if expired == ExpiredRenewals::Refuse && kvs.iter().any(|kv| kv.mod_revision > at) {
             return Err(self.archive()?.renewals_expired(at.next()));
         }
@@ -324,10 +327,15 @@ impl Past {
         upto: Revision,
         budget: usize,
     ) -> Result<EventBatch, PastError> {
-        self.events_with(range, after, upto, budget, ExpiredRenewals::Refuse)
+        let batch = self.events_with(range, after, upto, budget, ExpiredRenewals::Refuse)?;
+        match batch.events.iter().rfind(|event| event.is_trimmed()) {
+            Some(event) => Err(PastError::trimmed(&event.key, event.revision)),
+            None => Ok(batch),
+        }
     }
 
-    /// As [`Past::events`], with a choice about expired renewals.
+    /// As [`Past::events`], with a choice about expired renewals. Changes may be
+    /// [trimmed](knarr_mvcc_core::Event::is_trimmed).
     ///
     /// # Errors
     /// [`PastError`].
@@ -351,7 +359,7 @@ impl Past {
     }
 
     /// The newest changes of the selected keys up to a revision, with their authors and times;
-    /// `None` where the history begins. Archived renewals are left out.
+    /// `None` where the history begins. Archived renewals are left out, and changes may be trimmed.
     ///
     /// # Errors
     /// [`PastError`].

@@ -252,6 +252,66 @@ async fn renewals_do_not_displace_other_history() {
     assert_eq!(rig.watch(&leases, Revision(newest.0 - 4000)).await, Ok(3960));
 }
 
+/// Deletes an object of namespace `a`. Then namespace `b` writes eight times the size limit.
+async fn assert_flood_displaces_only_its_own_history(flood: impl Fn(u64) -> Op) {
+    let archive = ArchiveConfig { bytes: 1 << 20, trims_writers: true, ..config().archive };
+    let config = StoreConfig { archive, ..config() };
+    let mut rig = Rig::new(config.clone());
+    let mut rng = Random(1);
+    let [of_a, of_b] = ["a", "b"].map(|name| KeyRange::prefix(format!("{PODS}{name}/")));
+
+    rig.write(put(format!("{PODS}a/gone"), 500));
+    let before_deletion = rig.model.revision();
+    rig.write(delete(format!("{PODS}a/gone")));
+    let mut early_reader = None;
+    for step in 0..800 {
+        rig.commit(vec![flood(step)]);
+        if step % 10 == 0 {
+            rig.commit(vec![put(format!("{PODS}a/calm"), 200)]);
+        }
+        if step % 37 == 0 {
+            rig.crash(&mut rng, config.clone());
+        }
+        rig.settle();
+        if step == 60 {
+            early_reader = Some(Past::open(Arc::new(rig.disk.clone())).unwrap());
+        }
+    }
+    assert!(rig.store.weights().archive <= archive.bytes);
+
+    // The second has indexed the files before they were trimmed.
+    let expected = rig.model.held_at(&of_a, before_deletion, usize::MAX);
+    for past in [rig.store.past(), early_reader.unwrap()] {
+        assert_eq!(past.state(&of_a, before_deletion).unwrap().kvs, expected);
+    }
+    assert_eq!(rig.watch(&of_a, Revision(1)).await, Ok(82));
+
+    // A read of the flood is exact or refused.
+    let past = rig.store.past();
+    let mut refused = Vec::new();
+    for at in (1..rig.model.revision().0).step_by(7).map(Revision) {
+        match past.state(&of_b, at) {
+            Ok(state) => assert_eq!(state.kvs, rig.model.held_at(&of_b, at, usize::MAX)),
+            Err(PastError::Trimmed { .. }) => refused.push(at.0),
+            Err(error) => panic!("{error}"),
+        }
+    }
+    assert!(refused.last().is_some_and(|last| last + 20 < rig.model.revision().0), "{refused:?}");
+    assert!(matches!(rig.watch(&of_b, Revision(1)).await, Err(WatchError::Compacted(_))));
+}
+
+#[tokio::test]
+async fn edits_of_one_namespace_displace_only_its_own_history() {
+    assert_flood_displaces_only_its_own_history(|_| put(format!("{PODS}b/hot"), 5000)).await;
+}
+
+#[tokio::test]
+async fn deletions_of_one_namespace_displace_only_its_own_history() {
+    let key = || format!("{PODS}b/brief");
+    let flood = |step: u64| if step.is_multiple_of(2) { put(key(), 10_000) } else { delete(key()) };
+    assert_flood_displaces_only_its_own_history(flood).await;
+}
+
 #[test]
 fn renewals_count_towards_the_size_limit() {
     let archive = ArchiveConfig { bytes: 1 << 20, ..config().archive };

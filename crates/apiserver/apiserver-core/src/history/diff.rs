@@ -13,10 +13,10 @@ use knarr_apiserver_context_core::request::Query;
 use knarr_apiserver_context_core::{Context, Exchange, object};
 use knarr_history_core::{Diff, ObjectRef, ObjectVersions, is_generated};
 use knarr_json_core::Value;
-use knarr_mvcc_core::{Event, KeyValue, Revision};
+use knarr_mvcc_core::{Event, KeyRange, KeyValue, Revision};
 
 use super::reader::Reader;
-use super::{YIELD_EVERY, parse_moment};
+use super::{TRIMMED, YIELD_EVERY, parse_moment};
 
 const DEFINITIONS: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/";
 
@@ -28,6 +28,13 @@ struct Versions {
     /// The version that the first deletion removed.
     last: Option<KeyValue>,
     now: Option<KeyValue>,
+}
+
+impl Versions {
+    /// Whether the history lacks the value of a version that [`decode`] needs.
+    fn are_trimmed(&self) -> bool {
+        [&self.then, &self.last, &self.now].into_iter().flatten().any(KeyValue::is_trimmed)
+    }
 }
 
 type VersionsByKey = BTreeMap<Bytes, Versions>;
@@ -79,6 +86,11 @@ pub(super) async fn read(
 
     let mut diff = Diff { since: since.0, revision: revision.0, ..Diff::default() };
     if let Some(stored) = versions.remove(&target_key) {
+        reader.check_secret(&target_key, since).await?;
+        if stored.are_trimmed() || stored.next.as_ref().is_some_and(KeyValue::is_trimmed) {
+            return Err(Status::expired(format!("those versions of the object {TRIMMED}")));
+        }
+
         let unreadable = || Status::internal("a version of the object cannot be decrypted");
         let decoded = decode(reader, &target_key, &stored).ok_or_else(unreadable)?;
         let next = reader.decode(stored.next.as_ref()).ok_or_else(unreadable)?;
@@ -102,6 +114,15 @@ async fn collect(
 
         for change in batch.changes {
             add_older(&mut versions, change.event, scan.after);
+        }
+    }
+
+    // The newest change of an object may have been trimmed, but not the object.
+    let snapshot = exchange.context().snapshot;
+    for now in versions.values_mut().filter_map(|it| it.now.as_mut().filter(|kv| kv.is_trimmed())) {
+        let stored = snapshot.first(&KeyRange::single(now.key.clone()));
+        if let Some(stored) = stored.filter(|kv| kv.mod_revision == now.mod_revision) {
+            *now = stored;
         }
     }
 
@@ -189,7 +210,8 @@ async fn add_related(diff: &mut Diff, reader: &mut Reader<'_>, versions: Version
 
         let Some(resource) = reader.resource(&key).map(|it| it.to_string()) else { continue };
         let Some(decoded) = decode(reader, &key, &stored) else {
-            diff.withheld.insert(format!("{resource}: some cannot be decrypted"));
+            let why = if stored.are_trimmed() { TRIMMED } else { "cannot be decrypted" };
+            diff.withheld.insert(format!("{resource}: some {why}"));
             continue;
         };
         let oldest = if decoded.then.is_null() { &decoded.now } else { &decoded.then };
@@ -197,7 +219,9 @@ async fn add_related(diff: &mut Diff, reader: &mut Reader<'_>, versions: Version
             continue;
         }
 
-        if reader.readable_from(&key).await.is_ok_and(|first| diff.since >= first.0) {
+        if reader.readable_from(&key).await.is_ok_and(|first| diff.since >= first.0)
+            && reader.check_secret(&key, Revision(diff.since)).await.is_ok()
+        {
             diff.related.push(decoded);
         } else {
             diff.withheld.insert(format!("{resource}: you may not list them at that time"));

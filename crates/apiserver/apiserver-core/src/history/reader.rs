@@ -17,6 +17,8 @@ use knarr_history_core::ObjectRef;
 use knarr_json_core::Value;
 use knarr_mvcc_core::{KeyValue, Revision};
 
+use crate::past_secrets;
+
 pub(super) struct Reader<'a> {
     pub(super) exchange: &'a Exchange,
     user: &'a User,
@@ -26,6 +28,8 @@ pub(super) struct Reader<'a> {
     pub(super) kinds: BTreeMap<String, Arc<Kind>>,
     /// The results of [`Self::readable_from`], by collection or named key.
     decisions: BTreeMap<String, Result<Revision, Status>>,
+    /// The results of [`Self::check_secret`], by namespace and name. A request has one revision.
+    secret_decisions: BTreeMap<(String, String), Result<(), Status>>,
 }
 
 impl<'a> Reader<'a> {
@@ -40,7 +44,14 @@ impl<'a> Reader<'a> {
             }
         }
 
-        Self { exchange, user, named, kinds, decisions: BTreeMap::new() }
+        Self {
+            exchange,
+            user,
+            named,
+            kinds,
+            decisions: BTreeMap::new(),
+            secret_decisions: BTreeMap::new(),
+        }
     }
 
     /// The resource of a key; `None` if the key holds no object.
@@ -68,15 +79,7 @@ impl<'a> Reader<'a> {
             return decision.clone();
         }
 
-        let resource = self.resource(key).ok_or_else(Status::no_such_path)?;
-        // Authorization treats a Namespace as inside itself.
-        let namespace = if parts.prefix == NAMESPACES { name } else { parts.namespace };
-        let verb = if is_named { "get" } else { "list" };
-        let wanted = Attributes {
-            version: self.kinds.get(parts.prefix).map(|it| it.version.clone()).unwrap_or_default(),
-            ..Attributes::on(verb, (resource, ""), &ObjectKey::new(namespace, name))
-        };
-
+        let wanted = self.attributes(key).ok_or_else(Status::no_such_path)?;
         let decision = loop {
             let decision = authorize(&self.exchange.context(), self.user, &wanted);
             if !self.exchange.resolve_verdicts().await {
@@ -92,6 +95,34 @@ impl<'a> Reader<'a> {
         }
         self.decisions.insert(subject, decision.clone());
         decision
+    }
+
+    /// Checks that the user could read a key at a revision too, if it is that of a Secret.
+    pub(super) async fn check_secret(&mut self, key: &[u8], at: Revision) -> Result<(), Status> {
+        let wanted = self.attributes(key).filter(past_secrets::is_of_secrets);
+        let Some(wanted) = wanted else { return Ok(()) };
+        let subject = (wanted.namespace.clone(), wanted.name.clone());
+        if let Some(decision) = self.secret_decisions.get(&subject) {
+            return decision.clone();
+        }
+
+        let decision = past_secrets::check(self.exchange, self.user, &wanted, at).await;
+        self.secret_decisions.insert(subject, decision.clone());
+        decision
+    }
+
+    /// The read that a key needs; `None` if it holds no object.
+    fn attributes(&self, key: &[u8]) -> Option<Attributes> {
+        let parts = KeyParts::of(key)?;
+        let is_named = key == self.named.as_bytes();
+        let (verb, name) = if is_named { ("get", parts.name) } else { ("list", "") };
+        // Authorization treats a Namespace as inside itself.
+        let namespace = if parts.prefix == NAMESPACES { name } else { parts.namespace };
+
+        Some(Attributes {
+            version: self.kinds.get(parts.prefix).map(|it| it.version.clone()).unwrap_or_default(),
+            ..Attributes::on(verb, (self.resource(key)?, ""), &ObjectKey::new(namespace, name))
+        })
     }
 
     fn audit(&self, wanted: &Attributes, code: u16) {

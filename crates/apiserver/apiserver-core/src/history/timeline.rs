@@ -20,7 +20,7 @@ use knarr_mvcc_core::{AuthoredEvent, Revision};
 use knarr_views_core as api;
 
 use super::reader::Reader;
-use super::{YIELD_EVERY, parse_moment};
+use super::{TRIMMED, YIELD_EVERY, parse_moment};
 
 const DEFAULT_LIMIT: usize = 50;
 const MAX_LIMIT: usize = 10_000;
@@ -122,7 +122,10 @@ fn add_entry(timeline: &mut Timeline, reader: &Reader<'_>, change: &AuthoredEven
     let versions = reader.decode(event.old.as_ref()).zip(reader.decode(event.new.as_ref()));
     let Some((old, new)) = versions else {
         if let Some(resource) = reader.resource(&event.key) {
-            let warning = format!("changes of {resource} that cannot be decrypted are left out");
+            let warning = match event.is_trimmed() {
+                true => format!("changes of {resource} that {TRIMMED} are left out"),
+                false => format!("changes of {resource} that cannot be decrypted are left out"),
+            };
             timeline.warnings.insert(warning);
         }
         return;

@@ -31,7 +31,8 @@ impl ArchiveJob {
     pub fn run(self) -> io::Result<()> {
         let Archive { config, changes, renewals } = &*self.archive;
         let Some(prefix) = config.renewals.map(|renewals| renewals.prefix.as_bytes()) else {
-            return self.append(changes, Selection::All);
+            self.append(changes, Selection::All)?;
+            return changes.trim_to(config.bytes);
         };
 
         // Archive the series that lags, since eviction waits for it. After a crash it may be
@@ -43,6 +44,7 @@ impl ArchiveJob {
             self.append(renewals, Selection::Renewals(prefix))?;
         }
 
+        changes.trim_to(config.bytes.saturating_sub(renewals.bytes()))?;
         if self.archive.bytes() > config.bytes.saturating_add(config.file_bytes()) {
             changes.retire(None, config.bytes.saturating_sub(renewals.bytes()))?;
         }

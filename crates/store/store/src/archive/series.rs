@@ -4,10 +4,12 @@
 //! as in a checkpoint: the time marks and the authors, then the changes with their previous
 //! values. A record covers the revisions above its term, up to its index.
 
+mod trim;
+
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use knarr_mvcc_core::{Authors, Event, Item, Marks, Omitted, Revision};
+use knarr_mvcc_core::{Authors, Event, Item, Marks, Omitted, Revision, Tally};
 use knarr_os::sync::lock;
 
 use super::{Access, BEGINNING};
@@ -29,6 +31,11 @@ pub(super) type ChangeFilter<'a> = &'a mut dyn FnMut(Revision, &[u8]) -> bool;
 /// The identity in a history file's header.
 pub(crate) fn identity_of(file: &[u8]) -> Option<Identity> {
     FileHeader::decode(file, Magic::History).ok().map(|header| header.identity)
+}
+
+/// The name of a file until it is complete.
+fn temporary() -> String {
+    format!("{TEMPORARY}hist")
 }
 
 /// Consecutive history files, for one writer and any number of readers.
@@ -61,11 +68,14 @@ struct HistoryFile {
     len: u64,
     /// A sparse index of records: the revision after which each begins, and its offset.
     offsets: Arc<Vec<(Revision, u64)>>,
+    /// The bytes of its values, once it is complete and they are counted.
+    tally: Option<Arc<Tally>>,
 }
 
 /// The decoded changes of one record.
 #[derive(Debug, Default)]
 pub(super) struct Chunk {
+    after: Revision,
     pub(super) upto: Revision,
     pub(super) marks: Marks,
     pub(super) authors: Authors,
@@ -143,10 +153,8 @@ impl Series {
     ) -> Result<(HistoryFile, Revision, u64), PastError> {
         let after = first.previous();
         let mut entry = HistoryFile::new(self.prefix, after, None, 0);
-        let len = self.disk.open(&entry.name()).and_then(|file| file.len());
-        let len = len.map_err(|error| PastError::io(&entry.name(), &error))?;
-
-        let mut reader = self.reader(HistoryFile { len, ..entry.clone() })?;
+        let (mut reader, len) = self.open_file(entry.clone())?;
+        reader.entry.len = len;
         reader.check_header(self.identity)?;
         // The first chunk gives the time at which the file begins.
         let chunk = reader.read_chunk(&mut |_, _| false).ok().flatten();
@@ -289,22 +297,26 @@ impl Series {
         let entry = HistoryFile::new(self.prefix, after, begins, FILE_HEADER as u64);
         self.create(&entry)?;
         self.lock().entries.push(entry.clone());
-        self.retire(begins, self.config.bytes)?;
+        let max_bytes = if self.config.trims_writers { u64::MAX } else { self.config.bytes };
+        self.retire(begins, max_bytes)?;
         Ok(entry)
     }
 
     fn create(&self, entry: &HistoryFile) -> io::Result<()> {
-        let temporary = format!("{TEMPORARY}hist");
-        let first = entry.after.next();
-        let identity = self.identity;
-        let index = first.0;
-        let mut file = Appender::open(self.disk.create(&temporary)?, 0)?;
-        file.put()
-            .extend_from_slice(&FileHeader { magic: Magic::History, identity, index }.encode());
-        file.write()?;
-        file.sync()?;
-        self.disk.rename(&temporary, &entry.name())?;
+        self.begin_temporary(entry)?.sync()?;
+        self.disk.rename(&temporary(), &entry.name())?;
         self.disk.sync_dir()
+    }
+
+    /// Creates the [`temporary`] file, with the header of `entry`.
+    fn begin_temporary(&self, entry: &HistoryFile) -> io::Result<Appender> {
+        let index = entry.after.next().0;
+        let header = FileHeader { magic: Magic::History, identity: self.identity, index };
+
+        let mut file = Appender::open(self.disk.create(&temporary())?, 0)?;
+        file.put().extend_from_slice(&header.encode());
+        file.write()?;
+        Ok(file)
     }
 
     /// Removes the files that are too old or beyond `max_bytes`, and those before a gap.
@@ -345,10 +357,24 @@ impl Series {
         self.disk.sync_dir()
     }
 
-    fn reader(&self, entry: HistoryFile) -> Result<Reader, PastError> {
+    /// A reader of a file, and the file's current length.
+    fn open_file(&self, entry: HistoryFile) -> Result<(Reader, u64), PastError> {
         let name = entry.name();
-        let file = self.disk.open(&name).map_err(|error| PastError::io(&name, &error))?;
-        Ok(Reader { file, entry, offset: FILE_HEADER as u64, bytes: Vec::new() })
+        let failed = |error| PastError::io(&name, &error);
+        let file = self.disk.open(&name).map_err(failed)?;
+        let len = file.len().map_err(failed)?;
+        Ok((Reader { file, entry, offset: FILE_HEADER as u64, bytes: Vec::new() }, len))
+    }
+
+    /// A reader of a file. One that has become shorter was trimmed, and is indexed again.
+    fn reader(&self, mut entry: HistoryFile) -> Result<Reader, PastError> {
+        loop {
+            let (reader, len) = self.open_file(entry)?;
+            if len >= reader.entry.len {
+                return Ok(reader);
+            }
+            (entry, ..) = self.scan(reader.entry.after.next(), None)?;
+        }
     }
 
     /// The names of the files, oldest first.
@@ -360,11 +386,13 @@ impl Series {
     pub(super) fn bytes_of(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         let entry = self.lock().entries.iter().find(|entry| entry.name() == name).cloned();
         let Some(entry) = entry else { return Ok(None) };
-        let mut bytes = vec![0; usize::try_from(entry.len).map_err(io::Error::other)?];
-        let read = self.disk.open(name).and_then(|file| file.read_at(0, &mut bytes));
+        let read = self.reader(entry).and_then(|mut reader| {
+            reader.fill(0, reader.entry.len)?;
+            Ok(reader.bytes)
+        });
         match read {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            read => read.map(|()| Some(bytes)),
+            Err(_) if self.is_missing(name) => Ok(None),
+            read => read.map(Some).map_err(io::Error::other),
         }
     }
 
@@ -434,7 +462,7 @@ impl Files {
 
 impl HistoryFile {
     fn new(prefix: &'static str, after: Revision, begins: Option<u64>, len: u64) -> Self {
-        Self { prefix, after, begins, len, offsets: Arc::default() }
+        Self { prefix, after, begins, len, offsets: Arc::default(), tally: None }
     }
 
     fn name(&self) -> String {
@@ -478,8 +506,8 @@ impl Chunks<'_> {
         loop {
             if self.reader.is_none() {
                 let Some(entry) = self.entries.next() else { return Ok(None) };
-                let offset = entry.seek(self.after);
-                self.reader = Some(Reader { offset, ..self.series.reader(entry)? });
+                let reader = self.series.reader(entry)?;
+                self.reader = Some(Reader { offset: reader.entry.seek(self.after), ..reader });
             }
             let Some(reader) = &mut self.reader else { return Ok(None) };
 
@@ -491,8 +519,14 @@ impl Chunks<'_> {
                 reader.offset += size;
             }
 
+            let offset = reader.offset;
             match reader.read_chunk(wanted)? {
-                Some(chunk) => return Ok(Some(chunk)),
+                // The file before it has lost its end.
+                Some(chunk) if chunk.after > self.after => return Err(reader.damaged(offset)),
+                Some(chunk) => {
+                    self.after = chunk.upto;
+                    return Ok(Some(chunk));
+                }
                 None => self.reader = None,
             }
         }
@@ -565,7 +599,11 @@ impl Reader {
         let Some(record) = self.record()? else { return Err(damaged) };
         let size = Record::size(record.payload.len());
 
-        let mut chunk = Chunk { upto: Revision(record.index), ..Chunk::default() };
+        let mut chunk = Chunk {
+            after: Revision(record.term),
+            upto: Revision(record.index),
+            ..Chunk::default()
+        };
         let decoded = split_items(record.payload, |bytes| {
             if let Some((revision, key)) = Item::peek_past(bytes) {
                 chunk.first.get_or_insert(revision);
