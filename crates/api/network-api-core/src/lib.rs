@@ -8,6 +8,7 @@ pub mod autoscaling;
 pub mod bgp_peer;
 pub mod cluster_network_policy;
 pub mod ip_pool;
+pub mod load_balancer;
 pub mod network_policy;
 pub mod reserved_ports;
 pub mod source_ranges;

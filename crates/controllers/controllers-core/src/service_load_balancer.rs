@@ -17,9 +17,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::json::elements;
 use knarr_json_core::{Value, json};
 use knarr_network_api_core::ip_pool::{IP_POOLS, IpPool};
+use knarr_network_api_core::load_balancer;
 use knarr_reconcile_core::{
     CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache,
     Key, Plan, Wake, Watch, Write,
@@ -31,8 +31,6 @@ use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, SERVICES};
 use crate::service_ip::RANGES;
 use pools::{BY_ADDRESS, LACKING, NODE_ADDRESS, Source};
 
-/// The field managers of this controller, and of its predecessor in an imported cluster.
-const OWN_MANAGERS: [&str; 2] = ["kube-controller-manager", "k3s"];
 /// The label of nodes that load balancers must not use.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// Finds the Services whose load balancer addresses knarr assigns.
@@ -244,12 +242,7 @@ fn balance(cache: &InformerCache, cached_service: &CachedObject) -> Plan {
 /// The field manager of a Service's addresses, if it is another controller, such as MetalLB.
 fn foreign_manager(service: &CachedObject) -> Option<String> {
     let entries = service.field(&["metadata", "managedFields"]);
-    let other = elements(&entries).map(api::ManagedFieldsEntry).find(|entry| {
-        let owns_addresses =
-            entry.fields_v1()["f:status"]["f:loadBalancer"]["f:ingress"].is_object();
-        owns_addresses && !OWN_MANAGERS.contains(&entry.manager())
-    })?;
-    Some(other.manager().to_string())
+    load_balancer::foreign_manager(&entries).map(ToString::to_string)
 }
 
 /// Whether another controller has assigned addresses of its own. A node's address does not count,
@@ -333,6 +326,13 @@ fn publish(service: &CachedObject, addresses: &[String]) -> Option<Write> {
 
 /// Why a Service cannot have its ports at the nodes' addresses.
 fn refusal(cache: &InformerCache, service: &CachedObject) -> Option<String> {
+    if let Some(name) = internal_annotation(service) {
+        return Some(format!(
+            "{name} asks for an internal load balancer, and the nodes' addresses may be public: \
+             create an IPPool that selects this Service, or remove the annotation"
+        ));
+    }
+
     let reserved = reserved::ports(cache, service);
     let rank = precedence(cache, service);
 
@@ -358,6 +358,11 @@ fn uses_node_addresses(cache: &InformerCache, service: &CachedObject) -> bool {
     Service::of(service).gateway.is_some()
         || matches!(Source::of(cache, service), Source::Nodes)
             && !has_foreign_addresses(cache, service)
+            && internal_annotation(service).is_none()
+}
+
+fn internal_annotation(service: &CachedObject) -> Option<&'static str> {
+    load_balancer::internal_annotation(&service.field(&["metadata", "annotations"]))
 }
 
 /// How many of its requested ports a Service already holds on the nodes.

@@ -329,10 +329,13 @@ impl Frame<'_> {
         Statement::Dispatch(self.to(), self.set(role))
     }
 
-    /// Dispatches by protocol and port alone, for a port on any of the node's addresses.
+    /// The lookup key of a port on any of the node's addresses.
+    fn to_node(&self) -> Vec<Load> {
+        vec![Load::AnyAddress(self.family), Load::Protocol, Load::Port]
+    }
+
     fn dispatch_node(&self, role: Role) -> Statement {
-        let key = vec![Load::AnyAddress(self.family), Load::Protocol, Load::Port];
-        Statement::Dispatch(key, self.set(role))
+        Statement::Dispatch(self.to_node(), self.set(role))
     }
 
     fn outside_cluster(&self, side: Side) -> impl Iterator<Item = Statement> {
@@ -346,12 +349,28 @@ impl Frame<'_> {
         vec![vec![Statement::FromOutside, to_loopback, Statement::Go(Verdict::Drop)]]
     }
 
+    /// Applies source ranges to load balancer addresses, and to node ports. Those stay open to the
+    /// cluster's Pods and nodes.
     fn firewall(&self) -> Vec<Rule> {
-        let guarded = Statement::Member(self.to(), Sense::Is, self.set(Role::Firewall));
-        let mut from = self.to();
-        from.push(self.address(Side::Source));
-        let stranger = Statement::Member(from, Sense::IsNot, self.set(Role::Sources));
-        vec![vec![guarded, stranger, Statement::Go(Verdict::Drop)]]
+        let guarded = |to: Vec<Load>| Statement::Member(to, Sense::Is, self.set(Role::Firewall));
+        let stranger = |mut key: Vec<Load>| {
+            key.push(self.address(Side::Source));
+            Statement::Member(key, Sense::IsNot, self.set(Role::Sources))
+        };
+        let drop = Statement::Go(Verdict::Drop);
+        let from_node = Statement::LocalAddress(self.family, Side::Source);
+        let mut rules = vec![
+            vec![guarded(self.to()), stranger(self.to()), drop.clone()],
+            vec![guarded(self.to_node()), from_node, Statement::Go(Verdict::Return)],
+        ];
+
+        let mut from_outside = vec![guarded(self.to_node()), stranger(self.to_node())];
+        from_outside.extend(self.outside_cluster(Side::Source));
+        from_outside.push(self.member(Side::Source, Sense::IsNot, Role::NodeIps));
+        rules.extend(
+            self.node_port(drop).into_iter().map(|rule| [from_outside.clone(), rule].concat()),
+        );
+        rules
     }
 
     /// The chain for Service addresses. External clients of a cluster IP are masqueraded, because

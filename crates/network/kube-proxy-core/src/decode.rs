@@ -14,7 +14,7 @@ use crate::model::{
     Endpoint, EndpointPort, Key, Policy, Protocol, Service, ServicePort, ServiceType, Slice, Target,
 };
 use knarr_api_core::ip::{Cidr, Family};
-use knarr_network_api_core::source_ranges;
+use knarr_network_api_core::{load_balancer, source_ranges};
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// The proxy ignores objects with one of these labels.
@@ -255,13 +255,19 @@ pub(crate) fn service(bytes: &[u8]) -> Result<(Key, Service), serde_json::Error>
         _ => None,
     };
 
+    let source_ranges = spec.source_ranges(&metadata.annotations.source_ranges);
+    let guards_node_ports = kind == ServiceType::LoadBalancer
+        && !source_ranges.is_empty()
+        && (gateways.is_some() || !load_balancer::is_of_another(&serde_json::from_slice(bytes)?));
+
     let service = Service {
         kind,
         cluster_ips: spec.cluster_ips(),
         headless: spec.cluster_ip == "None",
         external_policy,
         internal_policy: policy(spec.internal_traffic_policy.as_deref()),
-        source_ranges: spec.source_ranges(&metadata.annotations.source_ranges),
+        source_ranges,
+        guards_node_ports,
         affinity: spec.affinity(),
         health_check_node_port: spec.health_check_node_port(),
         external_ips: addresses(spec.external_ips.iter().map(String::as_str)),

@@ -160,6 +160,9 @@ pub struct Service {
     pub external_policy: Policy,
     /// The clients allowed to use the load balancer addresses; empty allows all.
     pub source_ranges: Vec<Cidr>,
+    /// Whether those ranges apply to its node ports too. They do not if another load balancer
+    /// serves it, which may connect to these ports from addresses of its own.
+    pub guards_node_ports: bool,
     /// Whether endpoints are published before they are ready.
     pub publish_not_ready: bool,
     /// `spec.trafficDistribution`, empty for none.

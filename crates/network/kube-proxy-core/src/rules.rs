@@ -402,6 +402,9 @@ impl PortPlan<'_> {
             if self.port.node_port != 0 && !self.reserved.contains(protocol, self.port.node_port) {
                 let any = chains::any_address(self.family);
                 self.plan_external(Frontend::Node, any, self.port.node_port, plan);
+                if self.service.guards_node_ports {
+                    self.guard(self.key(any, self.port.node_port), self.source_ranges(), plan);
+                }
             }
             self.plan_source_ranges(plan);
         }
@@ -511,12 +514,15 @@ impl PortPlan<'_> {
         }
     }
 
+    fn source_ranges(&self) -> Vec<Cidr> {
+        let ranges = self.service.source_ranges.iter().copied();
+        ranges.filter(|cidr| cidr.family() == self.family).collect()
+    }
+
     /// Plans `loadBalancerSourceRanges`. If they allow this node, they also allow the load
     /// balancer's own addresses, which the node uses as the source when it connects to them.
     fn plan_source_ranges(&self, plan: &mut ServicePlan) {
-        let is_same_family = |cidr: &&Cidr| cidr.family() == self.family;
-        let mut sources: Vec<Cidr> =
-            self.service.source_ranges.iter().filter(is_same_family).copied().collect();
+        let mut sources = self.source_ranges();
         if sources.is_empty() {
             return;
         }
@@ -528,15 +534,22 @@ impl PortPlan<'_> {
             sources.extend(ips.clone().filter_map(|ip| Cidr::new(*ip, prefix)));
         }
 
-        let sources = outermost(sources);
         for ip in ips {
-            let key = self.key(*ip, self.port.port);
-            plan.put(self.family, Role::Firewall, key, Value::Member);
-            for cidr in &sources {
-                let last = key.address(&cidr.last());
-                let first = key.address(&cidr.network());
-                plan.put(self.family, Role::Sources, first, Value::Until(last));
-            }
+            self.guard(self.key(*ip, self.port.port), sources.clone(), plan);
+        }
+    }
+
+    /// Lets only `sources` reach an address and port. Without any, all clients may.
+    fn guard(&self, key: Bytes, sources: Vec<Cidr>, plan: &mut ServicePlan) {
+        if sources.is_empty() {
+            return;
+        }
+
+        plan.put(self.family, Role::Firewall, key, Value::Member);
+        for cidr in outermost(sources) {
+            let last = key.address(&cidr.last());
+            let first = key.address(&cidr.network());
+            plan.put(self.family, Role::Sources, first, Value::Until(last));
         }
     }
 }

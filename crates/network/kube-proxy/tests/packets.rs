@@ -283,6 +283,25 @@ fn source_ranges_guard_load_balancer_addresses() {
 }
 
 #[test]
+fn source_ranges_guard_node_ports_against_clients_outside_the_cluster() {
+    let mut fixture = Fixture::new();
+    let spec = |range: &str| {
+        format!(
+            r#""loadBalancerSourceRanges":["{range}"],{}"#,
+            NODE_PORT.replace("NodePort", "LoadBalancer")
+        )
+    };
+    fixture.service(&spec("203.0.113.0/24"), "", &BOTH);
+    assert!(fixture.outside.ask("192.0.2.1:30080").is_ok());
+
+    fixture.service(&spec("203.0.113.6/32"), "", &BOTH);
+    assert_eq!(fixture.outside.ask("192.0.2.1:30080"), Err(ErrorKind::TimedOut));
+    assert!(
+        fixture.one.ask("192.0.2.1:30080").is_ok() && fixture.node.ask("192.0.2.1:30080").is_ok()
+    );
+}
+
+#[test]
 fn external_and_load_balancer_ips_follow_external_traffic_policy() {
     let mut fixture = Fixture::new();
     let ingress = r#""loadBalancer":{"ingress":[{"ip":"198.51.100.1"}]}"#;
