@@ -329,6 +329,7 @@ async fn remove_kernel_state(place: &InstanceFlags, node: &NodePaths) -> Result<
     let network = Network::open()?;
     network.set_pod_routes(&node.instance, &RoutePlan::default()).await?;
     remove_links(node, &network).await?;
+    knarr_net::TransitGuard::stop_forwarding(&node.instance)?;
     for kind in TableKind::ALL {
         knarr_net::Table::open(&node.instance, kind)?.remove()?;
     }

@@ -9,7 +9,7 @@ use std::io::Write;
 use std::net::UdpSocket;
 use std::process::{Command, Stdio};
 
-use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
+use knarr_e2e::{Machine, Neighbour, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;
 
 use self::software::{Bus, Udev, ufw};
@@ -158,16 +158,18 @@ fn tables_are_restored_after_a_firewall_reload() {
         let tables = || sh("nft list tables | sort");
         let before = tables();
         for round in 1..=2 {
-            sh("nft flush ruleset");
+            assert!(sh("nft flush ruleset; nft list tables").contains("-policies"));
             eventually(PATIENCE, "all tables are back", || tables() == before);
             client.until_connected(&web);
             assert!(client.reaches("198.51.100.10", 81) && !client.reaches(&closed.ip, 80));
             let repairs = || up.output().matches("restored nftables table").count();
-            // A ruleset flush skips the DNS nftables table, because a process owns it.
-            let flushed = before.lines().filter(|table| !table.contains("knarr-dns-")).count();
+            // A ruleset flush skips the tables that a process owns.
+            let is_owned =
+                |table: &&str| table.contains("knarr-dns-") || table.ends_with("-policies");
+            let flushed = before.lines().filter(|table| !is_owned(table)).count();
             eventually(PATIENCE, "each repair is logged once", || repairs() == round * flushed);
         }
-        until_event(machine, "node-1", "HostNetworkRestored", "-policies, changed by nft");
+        until_event(machine, "node-1", "HostNetworkRestored", "-sources, changed by nft");
     });
 }
 
@@ -179,12 +181,18 @@ fn node_reports_network_policy_unavailable_while_it_cannot_enforce() {
         deny_ingress(machine, "closed");
         eventually(PATIENCE, "the policy holds", || !client.reaches(&closed.ip, 80));
 
-        // The kernel lets only its owner write an owned table.
+        // The table outlives its owner. The kernel lets only its next owner write it.
+        assert!(up.end(Signal::TERM).success());
+        assert!(!client.reaches(&closed.ip, 80));
         let table = sh("nft list tables | grep policies");
         let table = table.trim();
         let mut owner = Command::new("nft").arg("-i").stdin(Stdio::piped()).spawn().unwrap();
         let take = format!("delete {table}; add {table} {{ flags owner; }}");
         writeln!(owner.stdin.as_ref().unwrap(), "{take}").unwrap();
+        eventually(PATIENCE, "the table is taken", || {
+            !sh(&format!("nft list {table}")).contains("chain")
+        });
+        let mut up = start(machine, "", None);
         machine.wait("node/node-1", "condition=NetworkPolicyUnavailable");
 
         // The node's own status updates, such as that of a restart, keep the condition.
@@ -203,6 +211,41 @@ fn node_reports_network_policy_unavailable_while_it_cannot_enforce() {
         owner.wait().unwrap();
         machine.wait("node/node-1", "condition=NetworkPolicyUnavailable=False");
         assert!(!client.reaches(&closed.ip, 80));
+    });
+}
+
+#[test]
+fn node_is_no_router_unless_its_machine_forwards() {
+    alone(|machine| {
+        // The default route makes the first link an uplink, and the node's address the second.
+        let [public, private] =
+            [("public", 2), ("private", 3)].map(|(name, n)| Neighbour::build(name, n));
+        sh("echo 0 >/proc/sys/net/ipv4/ip_forward; ip link set dev private nomaster
+            ip address add 10.9.0.1/24 dev lan; ip address add 10.8.0.1/24 dev private
+            ip route replace default via 10.9.0.2");
+        public.run("ip route replace default via 10.9.0.1");
+        private.run("ip address flush dev eth0");
+        private.run("ip address add 10.8.0.2/24 dev eth0");
+        private.run("ip route replace default via 10.8.0.1");
+        let reaches = |address: &str| {
+            Outcome::of(public.inside("busybox").args(["ping", "-c1", "-W1", address]))
+                .status
+                .success()
+        };
+
+        let mut up = start(machine, "--node-ip 10.8.0.1", None);
+        let web = Pod::start_with(machine, "web", "    ports: [{containerPort: 80, hostPort: 81}]");
+        public.run("busybox nc -w 10 10.9.0.1 81 -e true");
+        assert!(web.run("busybox ping -c1 -W10 10.8.0.2").status.success());
+        assert!(!reaches("10.8.0.2"));
+
+        assert!(up.end(Signal::TERM).success());
+        machine.knarr("reset --yes @data @root").success();
+        assert!(!reaches("10.8.0.2"));
+
+        sh("echo 1 >/proc/sys/net/ipv4/ip_forward");
+        let _up = start(machine, "--node-ip 10.8.0.1", None);
+        eventually(PATIENCE, "a router keeps routing", || reaches("10.8.0.2"));
     });
 }
 

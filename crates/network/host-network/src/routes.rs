@@ -14,7 +14,7 @@ use knarr_api_core::ip::Cidr;
 use knarr_client::{Client, ClientError};
 use knarr_informer::{Informers, Scope};
 use knarr_json_core::{Value, json};
-use knarr_net::{HostNetwork, NetError, Network, RouteWatch};
+use knarr_net::{HostNetwork, NetError, Network, RouteWatch, TransitGuard};
 use knarr_pod_routes_core::paths::{
     PATH_REPORT, POD_ROUTING, PathReport, PodRouting, Selection, links_annotation,
 };
@@ -24,6 +24,7 @@ use knarr_pod_routes_core::{
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 
 use crate::routes::probing::Targets;
@@ -69,6 +70,7 @@ pub struct RoutesConfig {
 struct Routes {
     config: RoutesConfig,
     network: Network,
+    transit: TransitGuard,
     nodes: NodeTable,
     client: Client,
     /// The annotations for [`annotations::publish`].
@@ -155,7 +157,12 @@ pub async fn run(
     let network = Network::open()?;
     let mut kernel = RouteWatch::open()?;
     let tunnel_rules = network.watch_tunnel_rules(&config.instance)?;
-    let mut routes = Routes::start(config, network, informers.client(), &mut tasks).await?;
+    let (transit, transit_rules) = TransitGuard::open(&config.instance, &config.cluster_cidrs)?;
+    // The machine's forwarding settings may change.
+    let mut resync = tokio::time::interval(HostNetwork::current().resync_period());
+    resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut routes =
+        Routes::start(config, network, transit, informers.client(), &mut tasks).await?;
 
     loop {
         let needs_retry = routes.nodes.is_synced() && !routes.done;
@@ -191,6 +198,11 @@ pub async fn run(
                 routes.done = false;
                 routes.commit().await;
             }
+            () = transit_rules.drifted() => {
+                routes.transit.invalidate();
+                routes.guard_transit(&[]);
+            }
+            _ = resync.tick() => routes.guard_transit(&[]),
             () = tokio::time::sleep(RETRY), if needs_retry => routes.commit().await,
             () = drained(&mut drain) => return Ok(()),
         }
@@ -202,6 +214,7 @@ impl Routes {
     async fn start(
         config: RoutesConfig,
         network: Network,
+        transit: TransitGuard,
         client: &Client,
         tasks: &mut JoinSet<()>,
     ) -> Result<Self, NetError> {
@@ -223,6 +236,7 @@ impl Routes {
         Ok(Self {
             config,
             network,
+            transit,
             key,
             nodes: NodeTable::default(),
             client: client.clone(),
@@ -397,8 +411,21 @@ impl Routes {
         Ok(drifted)
     }
 
-    async fn configure_uplinks(&self, plan: &RoutePlan) {
-        if let Err(error) = self.network.forward_from_uplinks(&plan.local_addresses).await {
+    /// The rules against transit come first. If they fail, Pods still need the forwarding.
+    async fn forward_from_uplinks(&mut self, plan: &RoutePlan) -> Result<(), NetError> {
+        let uplinks = self.network.uplink_names(&plan.local_addresses).await?;
+        self.guard_transit(&uplinks);
+        uplinks.iter().try_for_each(|link| self.network.forward_from(link))
+    }
+
+    fn guard_transit(&mut self, uplinks: &[String]) {
+        if let Err(error) = self.transit.sync(uplinks) {
+            warn!(%error, "the node may forward between other machines; will retry");
+        }
+    }
+
+    async fn configure_uplinks(&mut self, plan: &RoutePlan) {
+        if let Err(error) = self.forward_from_uplinks(plan).await {
             warn!(
                 %error,
                 "failed to enable forwarding; traffic from other machines may not reach Pods"

@@ -24,6 +24,7 @@ pub mod primary;
 mod rules;
 pub mod sets;
 mod sources;
+mod transit;
 
 pub use conntrack::{Flow, captured, stale};
 pub use endpoint_selection::NodeTopology;
@@ -37,6 +38,7 @@ pub use model::{
 };
 pub use rules::{Config, Delta, Nodes, Rules};
 pub use sources::source_rules;
+pub use transit::{UPLINK_CHAIN, transit_rules};
 
 /// The bit of the packet mark that the gateway sets on its sockets. kube-proxy and CNI's portmap
 /// use the three bits above it.

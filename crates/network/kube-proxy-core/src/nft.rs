@@ -291,6 +291,10 @@ pub enum Statement {
     FromLinks(String),
     /// Matches output interfaces with this name prefix.
     ToLinks(String),
+    /// Matches the input interface with exactly this name.
+    FromLink(String),
+    /// Matches the output interface with exactly this name.
+    ToLink(String),
     /// Matches any input interface but loopback.
     FromOutside,
     /// Matches packets that are long enough to have a destination port, if the protocol has ports.
@@ -351,6 +355,8 @@ impl Display for Statement {
             Self::Translated => f.write_str("ct status dnat"),
             Self::FromLinks(name) => write!(f, "iifname \"{name}*\""),
             Self::ToLinks(name) => write!(f, "oifname \"{name}*\""),
+            Self::FromLink(name) => write!(f, "iifname \"{name}\""),
+            Self::ToLink(name) => write!(f, "oifname \"{name}\""),
             Self::FromOutside => f.write_str("iifname != \"lo\""),
             Self::HasPort => write!(f, "{} >= 0", Load::Port),
             Self::LocalAddress(_, side) => write!(f, "fib {side} type local"),

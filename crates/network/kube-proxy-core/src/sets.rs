@@ -184,12 +184,20 @@ pub enum TableKind {
     Policies,
     /// The anti-spoofing table for Pods' source addresses.
     Sources,
+    /// The table that keeps the node from routing for other machines.
+    Transit,
 }
 
 impl TableKind {
     /// All of them.
-    pub const ALL: [Self; 5] =
-        [Self::Services, Self::HostPorts, Self::Tunnels, Self::Policies, Self::Sources];
+    pub const ALL: [Self; 6] = [
+        Self::Services,
+        Self::HostPorts,
+        Self::Tunnels,
+        Self::Policies,
+        Self::Sources,
+        Self::Transit,
+    ];
 
     /// Whether network policies depend on the table.
     pub fn enforces_policies(self) -> bool {
@@ -204,7 +212,7 @@ impl TableKind {
             Self::HostPorts => matches!(role, Role::HostPorts | Role::Hairpin),
             Self::Tunnels => matches!(role, Role::TunnelPort | Role::FarNodes | Role::TunnelPeers),
             Self::Policies => *role >= Role::IsolatedIngress,
-            Self::Sources => false,
+            Self::Sources | Self::Transit => false,
         };
         let roles = ROLES.iter().map(|(role, _)| *role).filter(has);
         roles.flat_map(|role| Family::ALL.map(|family| Set { role, family }))

@@ -59,7 +59,7 @@ pub fn random_mac() -> Result<Mac, NetError> {
     Ok(local_mac(random))
 }
 
-fn sysctl_path(link: &str, sysctl: Sysctl) -> String {
+pub(crate) fn sysctl_path(link: &str, sysctl: Sysctl) -> String {
     let (protocol, name, _) = sysctl.row();
     format!("/proc/sys/net/{protocol}/conf/{link}/{name}")
 }

@@ -37,6 +37,9 @@ const NEW_SET: u16 = 9;
 const NEW_ELEMENTS: u16 = 12;
 const DELETE_ELEMENTS: u16 = 14;
 
+/// `NFT_TABLE_F_OWNER | NFT_TABLE_F_PERSIST`
+pub(crate) const TABLE_OWNED: u32 = 2 | 4;
+
 const SET_INTERVAL: u32 = 4;
 const SET_MAP: u32 = 8;
 const SET_TIMEOUT: u32 = 0x10;
@@ -90,6 +93,8 @@ const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 16;
 pub struct Table {
     name: String,
     kind: TableKind,
+    /// The `NFTA_TABLE_FLAGS` of its next replacement.
+    flags: u32,
     socket: Socket,
     watch: Option<TableWatch>,
 }
@@ -107,9 +112,23 @@ impl Table {
             TableKind::Tunnels => "-tunnels",
             TableKind::Policies => "-policies",
             TableKind::Sources => "-sources",
+            TableKind::Transit => "-transit",
         };
         let name = format!("knarr-{instance}{rest}");
-        Ok(Self { name, kind, socket: Socket::open()?, watch: None })
+        Ok(Self { name, kind, flags: 0, socket: Socket::open()?, watch: None })
+    }
+
+    /// From its next replacement on, no other program can change the table while this value lives,
+    /// and `nft flush ruleset` skips it. The table still outlives the process. A kernel before
+    /// Linux 6.9 cannot do both, and gets an ordinary table.
+    #[must_use]
+    pub fn owned(self) -> Self {
+        Self { flags: TABLE_OWNED, ..self }
+    }
+
+    /// Its name in the kernel.
+    pub(crate) fn name(&self) -> &str {
+        &self.name
     }
 
     /// Watches for changes by other programs, from the next replacement or removal on. Call it
@@ -132,14 +151,21 @@ impl Table {
     pub fn replace(&mut self, everything: &Delta) -> Result<(), NetfilterError> {
         let name = self.name.clone();
         let copies = self.copies();
-        let replacement = Replacement { kind: self.kind, name: &name, copies: &copies, everything };
+        let replacement = Replacement {
+            kind: self.kind,
+            flags: self.flags,
+            name: &name,
+            copies: &copies,
+            everything,
+        };
 
-        self.record(Transaction::Replace(everything), |socket| {
-            match socket.exchange(&replacement.whole(), |_| {}) {
-                Err(NetfilterError::Socket(Errno::MSGSIZE)) => {}
-                result => return result,
+        self.record(Transaction::Replace(everything), |socket| match replacement.load(socket) {
+            Err(NetfilterError::Refused(_, Errno::OPNOTSUPP | Errno::INVAL))
+                if replacement.flags != 0 =>
+            {
+                Replacement { flags: 0, ..replacement }.load(socket)
             }
-            replacement.parts(socket)?.iter().try_for_each(|part| socket.exchange(part, |_| {}))
+            result => result,
         })
     }
 
@@ -248,9 +274,10 @@ impl<'a> Batch<'a> {
         self.out.begin(SUBSYSTEM << 8 | kind, flags, INET, 0);
     }
 
-    fn table(&mut self, kind: u16, flags: u16) {
-        self.begin(kind, flags);
+    fn create_table(&mut self, flags: u32) {
+        self.begin(NEW_TABLE, F_CREATE);
         self.out.text(NFTA_TABLE_NAME, self.table);
+        self.out.number(NFTA_TABLE_FLAGS, flags);
         self.out.end();
     }
 
@@ -594,6 +621,8 @@ fn put_statement(out: &mut Messages, statement: &Statement) {
         Statement::Translated => connection(out, NFT_CT_STATUS, IPS_DST_NAT),
         Statement::FromLinks(prefix) => match_links(out, META_IIFNAME, prefix),
         Statement::ToLinks(prefix) => match_links(out, META_OIFNAME, prefix),
+        Statement::FromLink(name) => match_links(out, META_IIFNAME, &format!("{name}\0")),
+        Statement::ToLink(name) => match_links(out, META_OIFNAME, &format!("{name}\0")),
         Statement::ClampMss => mss::clamp(out),
         Statement::FromOutside => {
             meta(out, META_IIFNAME, R0);
@@ -756,7 +785,7 @@ pub(crate) fn load_uplink_table(
     let mark_rules = marked.iter().map(|(mark, to)| (META_MARK, mark.to_ne_bytes().into(), *to));
 
     let out = Batch::of("knarr-uplink", |batch| {
-        batch.table(NEW_TABLE, F_CREATE);
+        batch.create_table(0);
         let base = Some((Purpose::Nat, Hook::Prerouting, NF_IP_PRI_NAT_DST));
         batch.chain(&Chain { name: "relay".into(), base, rules: Vec::new() });
 

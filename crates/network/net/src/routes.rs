@@ -325,22 +325,23 @@ impl Network {
         Ok(found)
     }
 
-    /// Enables forwarding on the links that have one of the node's addresses or a default route.
-    /// Linux checks the setting of the ingress link, and packets for Pods arrive on these.
+    /// The links that have one of the node's addresses or a default route. Packets for Pods arrive
+    /// on these, so they need forwarding: Linux checks the setting of the ingress link.
     ///
     /// # Errors
     /// [`NetError`].
-    pub async fn forward_from_uplinks(&self, node_addresses: &[IpAddr]) -> Result<(), NetError> {
+    pub async fn uplink_names(&self, node_addresses: &[IpAddr]) -> Result<Vec<String>, NetError> {
         let defaults = self.routes_where(|it| it.prefix == 0).await?;
         let mut uplinks: BTreeSet<u32> = defaults.iter().flat_map(Route::links).collect();
         let addresses = self.all_addresses().await?.into_iter();
         uplinks
             .extend(addresses.filter(|it| node_addresses.contains(&it.address)).map(|it| it.link));
 
-        uplinks.into_iter().try_for_each(|index| {
+        let name_of = |index| {
             let name = if_indextoname(index).map_err(during("find the name of a link"))?;
-            self.forward_from(&name.to_string_lossy())
-        })
+            Ok(name.to_string_lossy().into_owned())
+        };
+        uplinks.into_iter().map(name_of).collect()
     }
 }
 

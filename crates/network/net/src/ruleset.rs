@@ -8,7 +8,7 @@ use rustix::io::Errno;
 
 use crate::nf_attributes::*;
 use crate::nfnetlink::{F_ACK, F_DUMP, Messages, NetfilterError, Socket, attributes};
-use crate::nft::{INET, SUBSYSTEM};
+use crate::nft::{INET, SUBSYSTEM, TABLE_OWNED};
 
 const GET_TABLE: u16 = 1;
 const GET_CHAIN: u16 = 4;
@@ -127,7 +127,7 @@ pub(crate) fn summary(
     let Some(flags) = flags else { return Ok(None) };
 
     let mut summary = TableSummary::default();
-    if flags != 0 {
+    if flags != 0 && flags != TABLE_OWNED {
         // The table is dormant, or owned by another process: its contents do not count.
         return Ok(Some(summary));
     }

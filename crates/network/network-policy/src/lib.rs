@@ -3,7 +3,7 @@
 //! `kube-proxy-core` plans the table ([`Policies`]). Pods come from the API, and the kubelet
 //! reports their sandboxes ([`SandboxEvent`]): a new Pod's containers start once the rules for its
 //! addresses are loaded, and those rules stay until its sandbox has stopped. Without policies there
-//! is no table. A table that another program changes is reloaded.
+//! is no table. The table is owned. On an older kernel, it is reloaded after a foreign change.
 //!
 //! Pods on a bridge also wait until its traffic passes through netfilter ([`BridgeFilter`]).
 //!
@@ -240,7 +240,7 @@ impl Enforcer {
     fn open(instance: &str, bridges: BridgeFilter) -> Result<Self, NetfilterError> {
         Ok(Self {
             policies: Policies::default(),
-            table: Table::open(instance, TableKind::Policies)?,
+            table: Table::open(instance, TableKind::Policies)?.owned(),
             loaded: Loaded::Unknown,
             drops: DropLog::new(instance),
             pods: Pods::default(),

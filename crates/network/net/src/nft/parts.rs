@@ -6,8 +6,9 @@
 
 use knarr_kube_proxy_core::Delta;
 use knarr_kube_proxy_core::sets::TableKind;
+use rustix::io::Errno;
 
-use super::{Batch, INET, NEW_ELEMENTS, NEW_TABLE, SUBSYSTEM};
+use super::{Batch, INET, NEW_ELEMENTS, SUBSYSTEM};
 use crate::nfnetlink::{F_CREATE, Messages, NetfilterError, Socket};
 use crate::ruleset;
 
@@ -18,6 +19,8 @@ const MAX_PART: usize = 256 << 10;
 /// The replacement of a table's whole content.
 pub(super) struct Replacement<'a> {
     pub(super) kind: TableKind,
+    /// The table's `NFTA_TABLE_FLAGS`.
+    pub(super) flags: u32,
     pub(super) name: &'a str,
     /// The names of its copies; none if it enforces no policies.
     pub(super) copies: &'a [String],
@@ -25,8 +28,17 @@ pub(super) struct Replacement<'a> {
 }
 
 impl Replacement<'_> {
+    /// Loads it, in parts if it is too large.
+    pub(super) fn load(&self, socket: &mut Socket) -> Result<(), NetfilterError> {
+        match socket.exchange(&self.whole(), |_| {}) {
+            Err(NetfilterError::Socket(Errno::MSGSIZE)) => {}
+            result => return result,
+        }
+        self.parts(socket)?.iter().try_for_each(|part| socket.exchange(part, |_| {}))
+    }
+
     /// As one transaction.
-    pub(super) fn whole(&self) -> Messages {
+    fn whole(&self) -> Messages {
         Batch::of(self.name, |batch| {
             self.copies.iter().for_each(|copy| batch.remove_table(copy));
             self.create_empty(batch);
@@ -35,7 +47,7 @@ impl Replacement<'_> {
     }
 
     /// As transactions that each fit the socket buffer, for the kernel's current state.
-    pub(super) fn parts(&self, socket: &mut Socket) -> Result<Vec<Messages>, NetfilterError> {
+    fn parts(&self, socket: &mut Socket) -> Result<Vec<Messages>, NetfilterError> {
         let Some(copy) = self.copies.first() else {
             return Ok(self.whole().split_batch(SUBSYSTEM, MAX_PART));
         };
@@ -72,7 +84,7 @@ impl Replacement<'_> {
 
     fn create_empty(&self, batch: &mut Batch<'_>) {
         batch.remove_table(batch.table);
-        batch.table(NEW_TABLE, F_CREATE);
+        batch.create_table(self.flags);
         self.kind.sets().for_each(|set| batch.set(set));
     }
 }
@@ -117,8 +129,13 @@ mod tests {
             let socket = &mut Socket::open().unwrap();
             let everything = &large_table();
             let copies = &["copy1".to_owned(), "copy2".to_owned()];
-            let replacement =
-                Replacement { kind: TableKind::Policies, name: "main", copies, everything };
+            let replacement = Replacement {
+                kind: TableKind::Policies,
+                flags: 0,
+                name: "main",
+                copies,
+                everything,
+            };
             let mut complete = TableSummary::default();
             complete.apply(everything);
 
