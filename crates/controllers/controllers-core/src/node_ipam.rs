@@ -1,10 +1,12 @@
-//! The node IPAM controller: assigns each node the lowest free /24 (or /64) Pod CIDR.
+//! The node IPAM controller: assigns each node the next free /24 (or /64) Pod CIDR. It cycles
+//! through them, because the Pods of a deleted Node may still run with their addresses.
 //!
 //! All nodes share one key, so two reconciles cannot assign the same range. The search descends
 //! from the cluster CIDR through sixteen subranges per level and skips full ones.
 //!
 //! A patch that timed out may still be applied. So the soft state reserves a node's ranges, by its
-//! UID, for as long as the cache shows the node without any.
+//! UID, for as long as the cache shows the node without any. It is a pair: the ranges that were
+//! assigned last, and those reservations.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -12,9 +14,11 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::iter;
+use core::net::IpAddr;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::{Cidr, Family};
+use knarr_api_core::json::elements;
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Wake, Watch, Write,
@@ -46,24 +50,29 @@ pub fn controller() -> Controller {
         name: "node-ipam-controller",
         user: "system:serviceaccount:kube-system:node-controller",
         watches: Vec::from([
-            Watch::new(NODES, Wake::With(some_node_waits)).with_indexes(&[BY_RANGE])
+            Watch::new(NODES, Wake::With(key_if_ranges_change)).with_indexes(&[BY_RANGE])
         ]),
         reconcile,
     }
 }
 
-/// Queues allocation for a node without a Pod CIDR, or when a deleted node frees one.
-fn some_node_waits(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let matters = delta.differs(|node| &Node::of(node).pod_cidrs);
-    let wakes = matters && cache.count(NODES, &BY_RANGE, "") > 0;
+/// Also when no node waits, so that the highest ranges are known before their node is deleted.
+fn key_if_ranges_change(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let wakes = delta.differs(|node| &Node::of(node).pod_cidrs);
     if wakes { Vec::from([Key::new(NODES, ObjectKey::default())]) } else { Vec::new() }
 }
 
 fn reconcile(cache: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
     let mut reservations = reservations(cache, ctx);
     let reserved: BTreeSet<String> = reservations.values().flatten().cloned().collect();
-    let unreserved = |cluster_cidr| {
-        let ranges = free_in(cache, cluster_cidr).map(|range| range.to_string());
+    let mut last = last_ranges(cache, ctx);
+    let unreserved = |cluster_cidr: Cidr| {
+        let last =
+            last.iter().filter(|it| cluster_cidr.contains(it.network())).map(|it| it.last()).max();
+        let later = free_in(cache, cluster_cidr, last);
+        let earlier =
+            free_in(cache, cluster_cidr, None).take_while(move |it| Some(it.last()) <= last);
+        let ranges = later.chain(earlier).map(|range| range.to_string());
         ranges.filter(|range| !reserved.contains(range))
     };
     let cidrs = ctx.config.cluster_cidrs.iter().filter_map(|text| text.parse().ok());
@@ -73,7 +82,11 @@ fn reconcile(cache: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
     let mut writes = Vec::new();
     let mut first_unserved = None;
     for node in cache.by_index(NODES, &BY_RANGE, "") {
-        let allocate = || free.iter_mut().map(Iterator::next).collect();
+        let allocate = || {
+            let ranges: Vec<String> = free.iter_mut().map(Iterator::next).collect::<Option<_>>()?;
+            last = ranges.iter().filter_map(|range| range.parse().ok()).collect();
+            Some(ranges)
+        };
         let Some(ranges) = reservations.remove(&*node.meta.uid).or_else(allocate) else {
             first_unserved.get_or_insert(node);
             continue;
@@ -85,7 +98,8 @@ fn reconcile(cache: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 
     let mut plan = Plan::writes(writes);
-    plan.soft_state = (!reservations.is_empty()).then(|| json!(reservations));
+    let last: Vec<String> = last.iter().map(ToString::to_string).collect();
+    plan.soft_state = Some(json!([last, reservations]));
     if let Some(node) = first_unserved {
         let reason = "CIDRNotAvailable";
         let message = format!("Node {} status is now: {reason}", node.key.name);
@@ -94,9 +108,24 @@ fn reconcile(cache: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
     plan
 }
 
+/// The ranges that were assigned last. After a start, the highest that nodes have.
+fn last_ranges(cache: &InformerCache, ctx: &Ctx<'_>) -> Vec<Cidr> {
+    if let Some(state) = ctx.soft_state {
+        return elements(&state[0]).filter_map(|range| range.as_str()?.parse().ok()).collect();
+    }
+
+    let texts = cache.all(NODES).flat_map(|node| Node::of(node).pod_cidrs.iter());
+    let ranges: Vec<Cidr> = texts.filter_map(|text| text.parse().ok()).collect();
+    let highest_in = |cluster_cidr: Cidr| {
+        let inside = ranges.iter().filter(|range| cluster_cidr.contains(range.network()));
+        inside.copied().max_by_key(|range| range.last())
+    };
+    ctx.config.cluster_cidrs.iter().filter_map(|text| highest_in(text.parse().ok()?)).collect()
+}
+
 /// The ranges that the last plan chose for nodes that still have none, by UID.
 fn reservations<'a>(cache: &'a InformerCache, ctx: &Ctx<'_>) -> BTreeMap<&'a str, Vec<String>> {
-    let Some(chosen) = ctx.soft_state else { return BTreeMap::new() };
+    let Some(chosen) = ctx.soft_state.map(|state| &state[1]) else { return BTreeMap::new() };
 
     // A node may have registered with such a range since.
     let if_free = |range: &Value| {
@@ -153,8 +182,16 @@ fn parts(range: Cidr, prefix: u8) -> impl Iterator<Item = Cidr> {
     (0..).map_while(move |at: u128| Cidr::new(range.nth(at * size)?, prefix))
 }
 
-/// The free node-sized ranges, lowest first.
-fn free_in(cache: &InformerCache, range: Cidr) -> Box<dyn Iterator<Item = Cidr> + '_> {
+/// The free node-sized ranges that end after an address, lowest first.
+fn free_in(
+    cache: &InformerCache,
+    range: Cidr,
+    after: Option<IpAddr>,
+) -> Box<dyn Iterator<Item = Cidr> + '_> {
+    if Some(range.last()) <= after {
+        return Box::new(iter::empty());
+    }
+
     let prefix = node_prefix(range.family());
     let Some(more) = prefix.checked_sub(range.prefix()) else { return Box::new(iter::empty()) };
     let name = range.to_string();
@@ -164,7 +201,9 @@ fn free_in(cache: &InformerCache, range: Cidr) -> Box<dyn Iterator<Item = Cidr> 
         return Box::new(iter::empty());
     }
     match prefixes(range.family()).find(|next| *next > range.prefix()) {
-        Some(next) => Box::new(parts(range, next).flat_map(|part| free_in(cache, part))),
+        Some(next) => {
+            Box::new(parts(range, next).flat_map(move |part| free_in(cache, part, after)))
+        }
         None => Box::new(iter::once(range)),
     }
 }
