@@ -121,7 +121,7 @@ fn tenant_that_outgrows_its_claim_is_stopped_alone_and_can_free_the_space() {
             as_tenant("get events --field-selector reason=FailedMount")
                 .contains("data requests 1Mi")
         });
-        let why = machine.knarr("why deployment/logs -n b --as b @kubeconfig").to_string();
+        let why = machine.knarr("why deployment/logs -n b @kubeconfig").to_string();
         assert!(why.contains("exceeds its claim") && why.contains("delete files"), "{why}");
 
         machine.apply(&pod("later", "", "true"));
