@@ -406,12 +406,16 @@ fn flood_of_another_tenant_does_not_displace_a_deleted_secret() {
         let read = |at: &str, args: &str| {
             machine.try_kubectl(&format!("--server https://127.0.0.1:6443/at/{at} {args}"))
         };
+        let mut round = 0;
+        let mut edit = || {
+            round += 1;
+            machine
+                .kubectl(&format!("--as flood -n b label configmap state --overwrite n={round}"));
+        };
+        (0..12).for_each(|_| edit());
+        // The archive is written in the background, when further changes arrive.
         eventually(PATIENCE, "the flood exceeds the history's size", || {
-            for round in 0..4 {
-                machine.kubectl(&format!(
-                    "--as flood -n b label configmap state --overwrite n={round}"
-                ));
-            }
+            edit();
             !read(&first, "get configmap state -n b").status.success()
         });
 
