@@ -119,7 +119,6 @@ fn assert_changes_are_reported(machine: &Machine) {
 fn hardened_example_protects_a_cluster_and_passes_the_checks_that_the_defaults_fail() {
     alone(|machine| {
         let mut server = machine.server();
-        crate::namespace_restriction::record_migration(machine);
         Report::of(machine, "@data").assert(1, SERVER_FAILURES, "");
         assert_eq!(anonymous_status(), "200");
         assert!(stores_plaintext(machine, "plainx"));

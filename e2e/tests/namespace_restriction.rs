@@ -17,17 +17,8 @@ metadata: {name: bank}
 spec: {parentRefs: [{name: web}], hostnames: [bank.test]}
 ";
 
-/// Puts the restriction in force, unless the cluster has recorded its migration.
-pub(crate) fn record_migration(machine: &Machine) {
-    let annotations = machine.value("namespace/kube-system", ".metadata.annotations");
-    if !annotations.contains("record-host-access") {
-        machine.kubectl("annotate namespace kube-system knarr.io/migrations=record-host-access");
-    }
-}
-
 /// A ServiceAccount with the role `edit` in the namespace `default`.
 fn tenant(machine: &Machine) -> Attacker<'_> {
-    record_migration(machine);
     machine.kubectl("create rolebinding team --clusterrole=edit --serviceaccount=default:team");
     Attacker::account(machine, "team")
 }

@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use knarr_e2e::{Machine, Outcome, Running, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
 use rustix::process::Signal;
 
 use crate::node_resources::withheld_memory;
@@ -76,6 +76,7 @@ fn opens_the_state_of(machine: &Machine, release: &str) {
     machine.wait("pod/batch", "jsonpath={.status.phase}=Failed");
     assert_objects_work(machine);
     assert_eq!(keep_deleted(machine), kept_before);
+    assert!(machine.kubectl("get namespace kube-system -o yaml").contains("record-host-access"));
     // Only the eviction threshold is withheld: Pods that fit before still do.
     assert_eq!(withheld_memory(machine), 100 << 20);
     let log = up.output();
@@ -117,6 +118,33 @@ fn state_of_format_5_is_opened() {
 #[test]
 fn state_of_release_0_5_is_opened() {
     alone(|machine| opens_the_state_of(machine, "0e767edd"));
+}
+
+#[test]
+fn store_is_migrated_again_after_an_older_state_is_restored() {
+    alone(|machine| {
+        let _server = machine.server();
+        let record = || {
+            machine.value("namespace/kube-system", r".metadata.annotations.knarr\.io/migrations")
+        };
+        let level = |name: &str| {
+            let label = r".metadata.labels.pod-security\.kubernetes\.io/enforce";
+            machine.value(&format!("namespace/{name}"), label)
+        };
+        assert_eq!(record(), "record-host-access");
+
+        for name in ["agents", "plain"] {
+            machine.kubectl(&format!("create namespace {name}"));
+            machine.wait(&format!("serviceaccount/default -n {name}"), "create");
+        }
+        machine.kubectl("run agent -n agents --image i --privileged");
+        assert_eq!(level("agents"), "");
+
+        // An earlier release's objects lack the record.
+        machine.kubectl("annotate namespace kube-system knarr.io/migrations-");
+        eventually(PATIENCE, "the migration is recorded", || record() == "record-host-access");
+        assert_eq!([level("agents"), level("plain")], ["privileged", ""]);
+    });
 }
 
 #[test]

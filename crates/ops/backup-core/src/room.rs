@@ -2,6 +2,8 @@
 
 /// The share of its disk that a node keeps free by default, by evicting Pods.
 const EVICTION_PERCENT: u64 = 15;
+/// The most bytes that this share comes to.
+const MAX_EVICTION_RESERVE: u64 = 15 << 30;
 
 /// The file system of a backup's destination. Sizes are in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +51,8 @@ impl Disk {
             return Err(Shortage::Space { needed, available: self.available >> 20 });
         }
 
-        match self.available.checked_sub(self.total / 100 * EVICTION_PERCENT) {
+        let reserve = (self.total / 100 * EVICTION_PERCENT).min(MAX_EVICTION_RESERVE);
+        match self.available.checked_sub(reserve) {
             Some(spare) if self.has_node && bytes > spare => {
                 Err(Shortage::Eviction { needed, available: spare >> 20 })
             }
@@ -73,5 +76,8 @@ mod tests {
         assert_eq!(check(400, true, 250), Ok(()));
         assert_eq!(check(400, true, 251), Err(Shortage::Eviction { needed: 251, available: 250 }));
         assert_eq!(check(100, true, 50), Ok(()));
+
+        let large = Disk { total: 1000 << 30, available: 200 << 30, has_node: true };
+        assert!(large.check(185 << 30).is_ok() && large.check(186 << 30).is_err());
     }
 }

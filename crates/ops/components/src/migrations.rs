@@ -14,10 +14,12 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use knarr_api_core::ObjectKey;
+use knarr_apiserver_core::{Config, namespace_restriction};
 use knarr_process::fatal::Fatal;
 use knarr_process::state_format;
 
-use self::store::StoreStep;
+use self::store::{Lists, NAMESPACES, StoreStep, Write};
 
 struct Migration {
     /// The first state format that has its result.
@@ -30,12 +32,17 @@ struct Migration {
 enum Step {
     /// Gets each data directory and each node's state directory, which may be one, or be new.
     Local(fn(&Path) -> io::Result<()>),
-    #[expect(dead_code, reason = "no step yet")]
     Store(StoreStep),
 }
 
-const MIGRATIONS: &[Migration] =
-    &[Migration { format: 6, name: "keep-allocatable-memory", step: Step::Local(mark_unreserved) }];
+const MIGRATIONS: &[Migration] = &[
+    Migration { format: 6, name: "keep-allocatable-memory", step: Step::Local(mark_unreserved) },
+    Migration {
+        format: 6,
+        name: namespace_restriction::MIGRATION,
+        step: Step::Store(StoreStep { reads: namespace_restriction::RESOURCES, plan: host_access }),
+    },
+];
 
 /// Brings a directory that this process has locked to the current state format.
 pub fn migrate_directory(dir: &Path) -> Result<(), Fatal> {
@@ -75,6 +82,13 @@ fn mark_unreserved(state: &Path) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
     File::create(&marker)?;
     knarr_os::files::sync_dir(dir)
+}
+
+fn host_access(config: &Config, lists: &Lists) -> Vec<Write> {
+    let patches = namespace_restriction::record_host_access(config, lists).into_iter();
+    patches
+        .map(|(name, patch)| Write { resource: NAMESPACES, key: ObjectKey::new("", &name), patch })
+        .collect()
 }
 
 #[cfg(test)]

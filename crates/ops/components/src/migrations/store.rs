@@ -23,7 +23,7 @@ use super::{MIGRATIONS, Migration, Step};
 use crate::cluster_version::servers;
 use crate::control_plane::bootstrap_client;
 
-const NAMESPACES: Resource = Resource::new("v1", "namespaces");
+pub(super) const NAMESPACES: Resource = Resource::new("v1", "namespaces");
 const ANNOTATION: &str = "knarr.io/migrations";
 const RECORD_KEY: &[u8] = b"/registry/namespaces/kube-system";
 /// How often the record's revision is read, which costs no IO, and a held-back step is retried.
