@@ -1,6 +1,6 @@
 # A Lima virtual machine with a single-node knarr cluster. See docs/install/macos.md.
 #
-#   limactl start --name knarr --param package="$PWD/knarr_0.5.0_arm64.deb" examples/lima.yaml
+#   limactl start --name knarr --param package="$PWD/knarr_0.6.0_arm64.deb" examples/lima.yaml
 #
 # This template has not been run with Lima or on macOS.
 
