@@ -41,9 +41,6 @@ pub(crate) struct ResetFlags {
     /// Pods get no time to stop. `knarr delete cluster` implies this for a local cluster.
     #[arg(long)]
     purge: bool,
-    /// Directory of scheduled backups to keep, besides DATA_DIR/backups.
-    #[arg(long, value_name = "DIR")]
-    backup_dir: Option<PathBuf>,
     /// Marks `knarr delete cluster`.
     #[arg(long, hide = true)]
     kind_syntax: bool,
@@ -62,7 +59,7 @@ impl ResetFlags {
     fn retained(&self) -> Result<Retained, Fatal> {
         match self.is_purge() {
             true => Ok(Retained::default()),
-            false => Retained::find(&self.place, self.backup_dir.as_deref()),
+            false => Retained::find(&self.place),
         }
     }
 }
@@ -154,7 +151,7 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
     // A policy may have changed since the preview.
     let retained = flags.retained()?;
     let _store_locks = lock_all(place)?;
-    let mut kept = retained.mark()?;
+    let mut kept = retained.paths();
 
     kubeconfig::uninstall(&place.data_dir);
     if machine.exists() && retained.has_volumes() {

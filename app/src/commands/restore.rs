@@ -1,6 +1,7 @@
 //! `knarr restore`: restores a backup into a new data directory, or rolls back a running cluster in
 //! place. Both support point-in-time recovery. [`partial`] restores one namespace or claim.
 
+mod keys;
 mod partial;
 
 use std::collections::BTreeSet;
@@ -480,6 +481,9 @@ impl<'a> Backup<'a> {
         let is_damaged = recovery::interrupted(data)?.is_none() && history::is_damaged(data);
         if is_damaged {
             refuse_another(data, &self.content)?;
+            if let Some(saved) = self.content.entries.get(keys::ENTRY) {
+                keys::require(saved, &data.join(keys::ENTRY))?;
+            }
         }
         Ok(is_damaged)
     }

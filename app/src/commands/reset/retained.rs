@@ -1,30 +1,30 @@
 //! Finds the backups and local volumes that `knarr reset` keeps.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use knarr_api_core::json::text;
+use knarr_components::backup_schedule;
 use knarr_config::instance::InstanceFlags;
 use knarr_json_core::Value;
 use knarr_local_cluster::instance::nodes;
 use knarr_process::fatal::Fatal;
 use knarr_store::mvcc::KeyRange;
 
-/// The prefix of the file beside a retained volume. A later cluster in the same directory does not
-/// know that volume's policy.
-const MARKER: &str = ".retained-";
+/// The prefix of the node's record of a deleted claim's volume.
+const KEPT_RECORD: &str = ".kept-";
 
-/// The key prefix, the policy's field and the name's field of each kind that can retain data.
-const KINDS: [(&str, &str, &str); 2] = [
-    ("/registry/persistentvolumes/", "/spec/persistentVolumeReclaimPolicy", "/metadata/name"),
-    (
-        "/registry/snapshot.storage.k8s.io/volumesnapshotcontents/",
-        "/spec/deletionPolicy",
-        "/status/snapshotHandle",
-    ),
+/// The key prefix and the policy's field of each kind that records a volume. The claim of a
+/// KeptVolume was deleted under the policy `Delete`.
+const KINDS: [(&str, &str); 3] = [
+    ("/registry/persistentvolumes/", "/spec/persistentVolumeReclaimPolicy"),
+    ("/registry/snapshot.storage.k8s.io/volumesnapshotcontents/", "/spec/deletionPolicy"),
+    ("/registry/storage.knarr.io/keptvolumes/", "/spec/persistentVolumeReclaimPolicy"),
 ];
+/// The fields whose last path component may name the directory.
+const NAME_FIELDS: [&str; 4] =
+    ["/metadata/name", "/spec/local/path", "/spec/hostPath/path", "/status/snapshotHandle"];
 
 /// The files that stay. The directories above each path are canonical.
 #[derive(Debug, Default)]
@@ -39,17 +39,11 @@ pub(super) struct Retained {
 }
 
 impl Retained {
-    pub(super) fn find(place: &InstanceFlags, backup_dir: Option<&Path>) -> Result<Self, Fatal> {
+    pub(super) fn find(place: &InstanceFlags) -> Result<Self, Fatal> {
         let mut retained = Self::default();
-        let default_dir = place.data_dir.join("backups");
-        for dir in [&*default_dir].into_iter().chain(backup_dir) {
-            if !list(dir)?.is_empty() {
-                retained.backups.push(fs::canonicalize(dir)?);
-            }
-        }
-        retained.backups.dedup();
+        retained.add_backups(place)?;
 
-        let names = retained_names(&place.data_dir);
+        let names = disposable_names(&place.data_dir);
         for (_, node) in nodes(place) {
             retained.add_volumes(&node.state.join("volumes"), names.as_ref().ok())?;
         }
@@ -57,12 +51,40 @@ impl Retained {
         Ok(retained)
     }
 
-    /// Without `names`, it adds all volumes.
-    fn add_volumes(&mut self, dir: &Path, names: Option<&BTreeSet<String>>) -> Result<(), Fatal> {
+    fn add_backups(&mut self, place: &InstanceFlags) -> Result<(), Fatal> {
+        let newest = backup_schedule::newest(&place.data_dir).map(PathBuf::from);
+        let scheduled = newest.as_deref().and_then(Path::parent).map(Path::to_owned);
+
+        for dir in [place.data_dir.join("backups")].into_iter().chain(scheduled) {
+            let names = list(&dir)?;
+            if names.is_empty() {
+                continue;
+            }
+
+            // A state directory itself is emptied, so only the backups in it stay.
+            let dir = fs::canonicalize(dir)?;
+            if dir.join("format").exists() {
+                let files = names.iter().filter(|name| name.contains(".knarr"));
+                self.backups.extend(files.map(|name| dir.join(name)));
+            } else if !self.backups.contains(&dir) {
+                self.backups.push(dir);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the volumes that are not known to be `disposable`. One without an object may be left
+    /// from a deleted PersistentVolume with the policy `Retain`.
+    fn add_volumes(
+        &mut self,
+        dir: &Path,
+        disposable: Option<&BTreeSet<String>>,
+    ) -> Result<(), Fatal> {
         let (hidden, volumes): (Vec<_>, Vec<_>) =
             list(dir)?.into_iter().partition(|name| name.starts_with('.'));
         let is_retained = |name: &String| {
-            names.is_none_or(|it| it.contains(name)) || hidden.contains(&format!("{MARKER}{name}"))
+            let is_of_deleted_claim = hidden.contains(&format!("{KEPT_RECORD}{name}"));
+            disposable.is_none_or(|it| !it.contains(name) && !is_of_deleted_claim)
         };
 
         for name in volumes.into_iter().filter(is_retained) {
@@ -82,18 +104,9 @@ impl Retained {
         self.volumes.iter().any(|volume| volume.file_name() == entry.file_name())
     }
 
-    /// Marks the volumes as retained, and returns all paths that stay.
-    pub(super) fn mark(&self) -> Result<Vec<PathBuf>, Fatal> {
-        let mut paths = [&*self.backups, &self.volumes, &self.records].concat();
-        for volume in &self.volumes {
-            let name = volume.file_name().unwrap_or_default().display();
-            let marker = volume.with_file_name(format!("{MARKER}{name}"));
-            File::create(&marker).map_err(|error| {
-                Fatal(format!("nothing was removed: failed to create {marker:?}: {error}"))
-            })?;
-            paths.push(marker);
-        }
-        Ok(paths)
+    /// All paths that stay.
+    pub(super) fn paths(&self) -> Vec<PathBuf> {
+        [&*self.backups, &self.volumes, &self.records].concat()
     }
 
     /// A line for each backup directory and volume, each after a line break.
@@ -103,7 +116,7 @@ impl Retained {
             text += &format!("\n{verb} the backups in {}", dir.display());
         }
 
-        let why = self.reason.as_deref().unwrap_or("its policy is Retain");
+        let why = self.reason.as_deref().unwrap_or("its policy is Retain, or no object records it");
         for volume in &self.volumes {
             let path = fs::read_link(volume).unwrap_or_else(|_| volume.clone());
             text += &format!("\n{verb} the volume {}: {why}", path.display());
@@ -123,28 +136,31 @@ fn list(dir: &Path) -> Result<Vec<String>, Fatal> {
     }
 }
 
-/// The volumes and snapshots with the policy `Retain`. The error says why no other one is known to
-/// be disposable.
-fn retained_names(data: &Path) -> Result<BTreeSet<String>, Fatal> {
+/// The volumes and snapshots whose objects all have the policy `Delete`. The error says why none is
+/// known to be disposable.
+fn disposable_names(data: &Path) -> Result<BTreeSet<String>, Fatal> {
     if !super::is_only_server(data) {
         return Err(Fatal("its cluster is not known to end with this machine".to_owned()));
     }
 
     let unknown = |error: &dyn std::fmt::Display| Fatal(format!("its policy is unknown: {error}"));
     let past = knarr_backup::history::past(data).map_err(|error| unknown(&error))?;
-    let mut names = BTreeSet::new();
-    for (prefix, policy, name) in KINDS {
+    let mut disposable = BTreeSet::new();
+    let mut retained = BTreeSet::new();
+    for (prefix, policy) in KINDS {
         let stored = past.state(&KeyRange::prefix(prefix), past.newest());
         for kv in stored.map_err(|error| unknown(&error))?.kvs {
             let object: Value = serde_json::from_slice(&kv.value)
                 .map_err(|_| unknown(&"the stored objects are encrypted or damaged"))?;
-            if text(&object, policy) == "Retain" {
-                // A snapshot's handle is `NODE/NAME`.
-                names.extend(text(&object, name).rsplit('/').next().map(str::to_owned));
-            }
+
+            let names =
+                NAME_FIELDS.iter().filter_map(|it| Path::new(text(&object, it)).file_name());
+            let set =
+                if text(&object, policy) == "Retain" { &mut retained } else { &mut disposable };
+            set.extend(names.map(|name| name.display().to_string()));
         }
     }
-    Ok(names)
+    Ok(&disposable - &retained)
 }
 
 #[cfg(test)]
@@ -152,22 +168,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retained_volume_stays_when_a_later_cluster_is_reset() {
+    fn volume_without_an_object_stays_with_its_records() {
         let dir = tempfile::tempdir().expect("a directory");
         for name in ["pvc-a", "pvc-b", ".origin-pvc-a", ".origin-pvc-b"] {
             fs::create_dir(dir.path().join(name)).expect("a directory");
         }
-        let reset = |names: &[&str]| {
-            let names = names.iter().map(ToString::to_string).collect();
-            let mut retained = Retained::default();
-            retained.add_volumes(dir.path(), Some(&names)).expect("listed");
-            let paths = retained.mark().expect("marked");
-            BTreeSet::from_iter(paths.iter().flat_map(|it| it.file_name()).map(ToOwned::to_owned))
-        };
 
-        let expected =
-            BTreeSet::from(["pvc-a", ".origin-pvc-a", ".retained-pvc-a"].map(Into::into));
-        assert_eq!(reset(&["pvc-a"]), expected);
-        assert_eq!(reset(&[]), expected);
+        let mut retained = Retained::default();
+        retained.add_volumes(dir.path(), Some(&["pvc-b".to_owned()].into())).expect("listed");
+
+        let dir = fs::canonicalize(&dir).expect("it exists");
+        assert_eq!(retained.paths(), [dir.join("pvc-a"), dir.join(".origin-pvc-a")]);
     }
 }

@@ -76,7 +76,7 @@ pub(super) fn start(
 }
 
 /// The location of a server's newest scheduled backup, if it has recorded one.
-pub(super) fn newest(data: &Path) -> Option<String> {
+pub fn newest(data: &Path) -> Option<String> {
     read_latest(data).map(|latest| latest.location)
 }
 

@@ -1,7 +1,7 @@
 //! Wires the library crates into running Kubernetes components. Commands choose which to start.
 #![allow(missing_docs, reason = "a layer of the binary, not a library")]
 
-mod backup_schedule;
+pub mod backup_schedule;
 mod backup_status;
 pub mod bootstrap;
 pub mod certificates;

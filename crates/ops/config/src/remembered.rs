@@ -67,7 +67,7 @@ impl Remembered {
     }
 
     /// The flags in [`LAST_FLAGS`], without those whose secret values it omits.
-    pub(crate) fn last_flags(data_dir: &Path) -> Result<Flags, Fatal> {
+    pub fn last_flags(data_dir: &Path) -> Result<Flags, Fatal> {
         let mut flags: Flags = read_json(&data_dir.join(LAST_FLAGS))?.unwrap_or_default();
         flags.retain(|_, values| *values != ["REDACTED"]);
         Ok(flags)

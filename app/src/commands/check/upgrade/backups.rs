@@ -45,7 +45,8 @@ fn server_settings(data: &Path) -> Result<Values, Fatal> {
     for (name, mut setting) in settings::machine(crate::cli::command()) {
         values.extend(setting.values.pop().map(|value| (name, value.text)));
     }
-    for (name, mut words) in Remembered::read(data)?.map(|it| it.all()).unwrap_or_default() {
+    let remembered = Remembered::read(data)?.map(|it| it.all());
+    for (name, mut words) in remembered.map_or_else(|| Remembered::last_flags(data), Ok)? {
         values.insert(name, words.pop().unwrap_or_default());
     }
 

@@ -288,7 +288,7 @@ pub(super) fn make_empty_volume(dir: &Path) -> io::Result<()> {
 }
 
 /// Closes a directory of volumes to the node's other users, since any user may write to a volume.
-/// Returns false for an open one that also holds other files, such as `/tmp`.
+/// Returns false for an open one that also holds other files, such as `/tmp`, or that is not ours.
 fn make_private(dir: &Path) -> io::Result<bool> {
     // Access for a group alone is the administrator's choice.
     if fs::metadata(dir)?.permissions().mode() & 0o001 == 0 {
@@ -302,8 +302,11 @@ fn make_private(dir: &Path) -> io::Result<bool> {
             return Ok(false);
         }
     }
-    fs::set_permissions(dir, Permissions::from_mode(0o700))?;
-    Ok(true)
+    match fs::set_permissions(dir, Permissions::from_mode(0o700)) {
+        // As on a network file system that squashes root.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(false),
+        result => result.map(|()| true),
+    }
 }
 
 fn sync(dir: &Path) -> io::Result<()> {

@@ -72,6 +72,8 @@ impl Start {
         let mut effective_flags = state.all();
         // If `--config` names a cluster file, the remembered configuration file still applies.
         effective_flags.retain(|name, _| is_unset(name) || (name == "config" && file.is_some()));
+        // A file that was tried by hand must not replace the machine's.
+        effective_flags.retain(|name, _| !(is_unit && name == "config"));
         hints.extend(describe(line.command, &effective_flags)?);
 
         if let Some(mut file) = file {
