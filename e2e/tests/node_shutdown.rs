@@ -173,7 +173,8 @@ spec:
     command:
     - sh
     - -c
-    - trap 'sleep {saves_for}; echo saved >>/v/steps; exit' TERM; echo up >/v/steps; sleep 1000 & wait
+    - trap 'sleep {saves_for}; echo saved >>/v/steps; exit' TERM; echo up >/v/steps;
+      sleep 1000 & wait
 "
     )
 }

@@ -75,12 +75,10 @@ pub(crate) struct AgentFlags {
 pub(crate) async fn run(mut flags: AgentFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     flags.node.node_labels.extend(flags.site.take());
     preflight::require_root()?;
-    let is_embedded = flags.node.has_embedded_runtime();
     let endpoint = flags.node.container_runtime_endpoint.as_deref();
     preflight::preflight(&flags.node.paths(), endpoint, &flags.cluster_cidr).await?;
     let shutdown = if flags.end_with_stdin { or_end_of_stdin(shutdown) } else { shutdown };
-    let (shutdown, stop_pods) =
-        node_shutdown::after_pods(shutdown, flags.node.paths(), is_embedded);
+    let (shutdown, stop_pods) = node_shutdown::after_pods(shutdown, &flags.node);
     let server = flags.server.clone();
     let mut stopped = shutdown.clone();
 

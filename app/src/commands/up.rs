@@ -50,9 +50,7 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     }
 
     let has_passed_preflight = check(&flags).await?;
-    let is_embedded = flags.node.has_embedded_runtime();
-    let (shutdown, stop_pods) =
-        node_shutdown::after_pods(shutdown, flags.node.paths(), is_embedded);
+    let (shutdown, stop_pods) = node_shutdown::after_pods(shutdown, &flags.node);
     // Read once, so that later changes to the files cannot stop a running node.
     let providers = flags.node.credential_providers.read()?;
     start_log_rotation(&flags);

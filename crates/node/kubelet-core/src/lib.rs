@@ -22,7 +22,7 @@ mod sync;
 
 pub use container::{
     apparmor, config, dns_config, handlers, log_rotation, log_tails, logs, mounts, running_pods,
-    start_error, stop_plan, swap, sysctls, termination,
+    start_error, swap, sysctls, termination,
 };
 pub use error::{ConfigError, DeviceError, SpecError};
 pub use images::{credential_provider, image_archives, image_gc, image_peers};
@@ -40,5 +40,6 @@ pub use storage::{
 pub use sync::{
     Action, Decision, DriverMounts, EndpointState, Failure, FailureReason, ImageState,
     MaxRestartPeriod, Observed, OrFail, PodEndpoints, PodSyncState, Pull, PullOutcome, StepError,
-    WrittenStatus, decide, grace, has_conditions, probes, pulls, resize, status_patch, target_id,
+    WrittenStatus, decide, grace, has_conditions, probes, pulls, resize, status_patch, stop_plan,
+    target_id,
 };

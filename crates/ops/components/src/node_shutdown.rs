@@ -10,6 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use knarr_config::kubelet::NodeFlags;
 use knarr_kubelet_core::node_shutdown::reboot_periods;
 use knarr_os::paths::NodePaths;
 use knarr_process::process::{self, ShutdownSignal};
@@ -56,16 +57,13 @@ pub fn time_limit() -> Duration {
 }
 
 /// Returns a signal that follows `shutdown`: at once or, if the Pods are to stop, after them.
-pub fn after_pods(
-    mut shutdown: ShutdownSignal,
-    node: NodePaths,
-    has_embedded_runtime: bool,
-) -> (ShutdownSignal, StopPods) {
+pub fn after_pods(mut shutdown: ShutdownSignal, flags: &NodeFlags) -> (ShutdownSignal, StopPods) {
     let (delayed_sender, delayed) = watch::channel(false);
     let stop_pods = StopPods::new(false);
     let stop = stop_pods.clone();
     // The containers of an external runtime outlive the container that knarr runs in.
-    let ends_with_init = init::is_child() && has_embedded_runtime;
+    let ends_with_init = init::is_child() && flags.has_embedded_runtime();
+    let node = flags.paths();
 
     tokio::spawn(async move {
         shutdown.wait_for(|shutdown| *shutdown).await.ok();

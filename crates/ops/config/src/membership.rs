@@ -47,7 +47,7 @@ pub struct MemberFlags {
     ///
     /// Also turns a standalone store into the first member of a group. It applies to one start, and
     /// asks on a terminal; without one it needs `=yes`. `=dry-run` only prints the effect.
-    /// `=even-if-corrupt` accepts a state that failed the corruption check, also without a terminal.
+    /// `=even-if-corrupt` accepts a state that failed the corruption check, also unattended.
     #[arg(long, value_parser = parse_force, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
     #[arg(value_name = "MODE")]

@@ -51,6 +51,8 @@ pub type Flags = BTreeMap<String, Vec<String>>;
 pub struct Remembered {
     /// Whether `knarr create cluster` made the cluster.
     pub is_disposable: bool,
+    /// Whether it is root's default cluster from a plain `knarr up`, which a unit may start.
+    pub(crate) is_plain: bool,
     /// From command lines. They override `from_file`.
     pub flags: Flags,
     /// From the last file of kind or k3d.
@@ -73,12 +75,12 @@ impl Remembered {
         Ok(flags)
     }
 
-    /// Marks a new cluster as disposable, even if this start fails.
+    /// Records how a new cluster was made, even if this start fails.
     pub fn begin(&self, data_dir: &Path) -> Result<(), Fatal> {
-        if !self.is_disposable || data_dir.join(FILE).exists() {
+        if self.is_plain || [FILE, LAST_FLAGS].iter().any(|it| data_dir.join(it).exists()) {
             return Ok(());
         }
-        Self { is_disposable: true, ..Self::default() }.write(data_dir)
+        Self { is_disposable: self.is_disposable, ..Self::default() }.write(data_dir)
     }
 
     pub fn write(&self, data_dir: &Path) -> Result<(), Fatal> {

@@ -24,7 +24,7 @@ pub fn probe_user_agent(version: KubernetesVersion) -> String {
     format!("kube-probe/{version}")
 }
 
-/// The action of a probe or a lifecycle hook. A [`crate::stop_plan::StopPlan`] stores it.
+/// The action of a probe or a lifecycle hook. A container's `StopPlan` stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Check {

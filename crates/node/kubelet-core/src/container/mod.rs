@@ -13,7 +13,6 @@ pub mod mounts;
 mod oom;
 pub mod running_pods;
 pub mod start_error;
-pub mod stop_plan;
 pub mod swap;
 pub mod sysctls;
 pub mod termination;

@@ -13,6 +13,7 @@ mod resource_status;
 mod restart;
 mod status;
 mod status_patch;
+pub mod stop_plan;
 mod written_status;
 
 use alloc::collections::{BTreeMap, BTreeSet};

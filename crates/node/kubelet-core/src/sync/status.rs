@@ -15,6 +15,7 @@ use knarr_typed_core::k8s_openapi::api::core::v1::{
 use knarr_typed_core::{Container, timestamp};
 
 use crate::container::mounts;
+use crate::container::start_error::start_error;
 use crate::node::eviction::{Cause, Eviction};
 use crate::pod::{Rejection, is_sidecar};
 use crate::sync::lost::{NOT_LOCATED, WAS_RUNNING, unknown_state};
@@ -266,7 +267,7 @@ fn terminated(view: &PodView<'_>, run: &ContainerStatus) -> Value {
         "startedAt": nanos(run.started_at), "finishedAt": nanos(run.finished_at),
         "containerID": view.container_id(run)});
     if reason == "StartError" && !run.message.is_empty() {
-        let message = crate::start_error::start_error(view.pod, &run.metadata.name, &run.message);
+        let message = start_error(view.pod, &run.metadata.name, &run.message);
         ended["message"] = trimmed(view, &message).into();
     } else if !run.message.is_empty() {
         ended["message"] = trimmed(view, &run.message).into();

@@ -98,7 +98,8 @@ async fn failed_measurement_does_not_choose_the_pod_to_evict() {
             PodSandboxStats { attributes, ..Default::default() }
         });
         state.stats = stats.collect();
-        state.layer_bytes = [("small-0", 1 << 20), ("large-0", 1 << 30)].into();
+        // Evicting either would relieve any disk.
+        state.layer_bytes = [("small-0", 1 << 48), ("large-0", 1 << 49)].into();
         state.unmeasurable_once = Some("large-0");
     }
 

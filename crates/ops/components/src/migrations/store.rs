@@ -140,7 +140,7 @@ async fn run(client: &Client, config: &Config, step: &StoreStep) -> Result<usize
         match client.patch(*resource, key, "", PatchType::Merge, patch).await {
             // Waiting for one object would keep the step from taking effect for all others.
             Err(error) if error.is(Reason::Forbidden) || error.is(Reason::Invalid) => {
-                warn!(object = %key, %patch, %error, "failed to migrate an object; patch it yourself");
+                warn!(object = %key, %patch, %error, "failed to migrate; apply the patch");
             }
             Err(error) if !error.is(Reason::NotFound) => return Err(error.into()),
             _ => {}

@@ -43,13 +43,18 @@ impl Start {
     ) -> Result<Self, Fatal> {
         let data_dir = std::path::absolute(&selected.data_dir)?;
         let mut given = remembered::command_line_flags(line.root, line.args);
-        let is_local = selected.allocations.is_some();
-        let is_unit = caller.is_service && !is_local;
-
         let mut state = match Remembered::read(&data_dir)? {
             Some(state) => state,
-            None => first_state(&given, selected, file.is_some(), is_unit)?,
+            None => first_state(&given, selected, file.is_some(), caller)?,
         };
+        if state.is_plain && file.is_some() {
+            let message = "the default cluster exists, and a cluster file would change it for \
+                           good: set --name for a new cluster";
+            return Err(Fatal(message.to_owned()));
+        }
+
+        let is_plain = state.is_plain;
+        let is_unit = is_plain && caller.is_service;
         if is_unit {
             state.from_unit.clear();
         }
@@ -99,7 +104,7 @@ impl Start {
         } else {
             state.flags.extend(given);
         }
-        state.retain(|name, _| !ONE_OFF.contains(&name) && (is_local || !JOINING.contains(&name)));
+        state.retain(|name, _| !ONE_OFF.contains(&name) && !(is_plain && JOINING.contains(&name)));
 
         let secrets = state.all().into_iter().filter(|(name, values)| is_secret(name, values));
         for (name, _) in secrets.filter(|_| !is_unit) {
@@ -184,20 +189,18 @@ fn first_state(
     given: &Flags,
     selected: &Selected,
     has_file: bool,
-    is_unit: bool,
+    caller: &Caller,
 ) -> Result<Remembered, Fatal> {
     let is_new = !has_run(&selected.data_dir) || given.contains_key("server-number");
     let has_kind_syntax = given.contains_key("kind-syntax");
     let is_local = selected.allocations.is_some();
-    if has_file && !is_new && !is_local {
-        let message = "the default cluster exists, and a cluster file would change it for good: \
-                       set --name for a new cluster";
-        return Err(Fatal(message.to_owned()));
-    }
+    let is_plain = !is_local && !(is_new && (has_kind_syntax || has_file));
 
     // A unit's last command line was most likely its own.
+    let is_unit = is_plain && caller.is_service;
     let flags = if is_unit { Flags::new() } else { Remembered::last_flags(&selected.data_dir)? };
-    Ok(Remembered { is_disposable: has_kind_syntax && is_new, flags, ..Remembered::default() })
+    let is_disposable = has_kind_syntax && is_new;
+    Ok(Remembered { is_disposable, is_plain, flags, ..Remembered::default() })
 }
 
 /// Flags are remembered once a cluster is ready. Without them, a cluster of `kind` would listen on
