@@ -19,7 +19,7 @@ use knarr_os::paths::NodePaths;
 use knarr_pod_routes_core::RoutePlan;
 use knarr_process::confirm::{ConfirmFlags, Unattended};
 use knarr_process::fatal::Fatal;
-use knarr_process::pid_file::lock;
+use knarr_process::pid_file::{is_locked_by_another, lock};
 use knarr_process::selection::is_rootless;
 use knarr_process::{kubeconfig, log_file};
 use knarr_rootless::Machine;
@@ -284,7 +284,8 @@ fn check_data_dir(dir: &Path, node: &NodePaths) -> Result<(), Fatal> {
         names.iter().all(|name| is_early_entry(name)) && !has_foreign_config && !has_foreign_root;
 
     let is_store = dir.join("LOCK").exists() && names.iter().any(|name| name.starts_with("log-0"));
-    if is_early || is_store || has_any(dir, &SERVER_ENTRIES) {
+    // A server that is starting may have any of its files.
+    if is_early || is_store || has_any(dir, &SERVER_ENTRIES) || is_locked_by_another(dir) {
         return Ok(());
     }
     Err(Fatal(format!(
