@@ -102,6 +102,8 @@ fn agent_and_server_start_on_full_disks_and_eviction_frees_space() {
         agent.end(Signal::TERM);
         server.end(Signal::TERM);
         machine.import("nginx");
+        // Without their marks they count as pulled. Imported images are never collected.
+        fs::remove_dir_all(machine.path("root/var/lib/knarr/imported-images")).unwrap();
         fill(machine, &file);
         fill(machine, "data/filler");
 

@@ -319,6 +319,8 @@ fn image_gc_removes_unused_images_on_a_full_disk() {
         for word in ["busybox", "nginx"] {
             machine.import(word);
         }
+        // Without their marks they count as pulled. Imported images are never collected.
+        fs::remove_dir_all(machine.path("root/var/lib/knarr/imported-images")).unwrap();
 
         // With thresholds of 0 every disk counts as full.
         let full = "--image-gc-high-threshold 0 --image-gc-low-threshold 0 \

@@ -74,7 +74,7 @@ fn registry_and_host_names_serve_all_local_nodes() {
         assert!(reserved.contains(&"5001".to_owned()), "{reserved:?}");
 
         up.end(Signal::TERM);
-        let _up = start("--nodes 2");
+        let _up = start("--nodes 2 --forget all");
         assert!(machine.try_kubectl(&format!("get {HOSTING}")).failure().contains("NotFound"));
     });
 }

@@ -410,7 +410,7 @@ fn files_that_a_power_cut_has_emptied_do_not_stop_a_start() {
             let list = machine.knarr("token list --data-dir @s0").success();
             assert!(token_ids(machine, 0).iter().all(|id| list.contains(id)), "{list}");
             assert!(!old.iter().any(|id| list.contains(id)), "{list}");
-            assert!(fs::read_to_string(machine.path("s0/format")).unwrap().starts_with("5 "));
+            assert!(fs::read_to_string(machine.path("s0/format")).unwrap().starts_with("6 "));
         }
     });
 }

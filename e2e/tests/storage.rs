@@ -412,7 +412,7 @@ fn claim_and_pod(name: &str, spec: &str) -> String {
 fn volume_on_another_disk_is_cloned_and_deleted() {
     alone(|machine| {
         let _up = machine.up();
-        machine.kubectl("annotate namespace kube-system local-path.knarr.io/keep-deleted-");
+        machine.kubectl("annotate namespace kube-system local-path.knarr.io/keep-deleted=false");
         machine.import("busybox");
         let disk = machine.path("disk");
         let default = machine.path("root/var/lib/knarr/volumes");

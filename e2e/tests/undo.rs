@@ -201,8 +201,9 @@ fn pods_that_hold_a_wrong_setting_are_named_and_restarted_on_request() {
             machine.kubectl("delete pods --all");
             eventually(PATIENCE, "a Pod has the wrong value", || has_version("wrong"));
 
-            let output = machine.knarr(&format!("undo cm/pages --yes{flag} @kubeconfig")).success();
-            assert!(output.contains(result), "{output}");
+            let output = machine.knarr(&format!("undo cm/pages --yes{flag} @kubeconfig"));
+            assert!(output.out.contains(result), "{output}");
+            assert_eq!(output.status.success(), result == "Undone.", "{output}");
             eventually(PATIENCE, expected, || has_version(expected));
         }
     });
