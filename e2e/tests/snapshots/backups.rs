@@ -80,7 +80,9 @@ fn deleted_namespace_is_restored_with_the_data_of_another_node() {
 
         for result in ["Restored.", "restored from this backup earlier"] {
             let outcome = restore("--yes");
-            assert!(outcome.status.success() && outcome.to_string().contains(result), "{outcome}");
+            assert!(outcome.to_string().contains(result), "{outcome}");
+            // The second run cannot confirm that the volume still has the backup's data.
+            assert_eq!(outcome.status.success(), result == "Restored.", "{outcome}");
             assert_eq!(machine.kubectl("-n shop exec db-0 -- md5sum /data/rows"), rows);
         }
         assert!(machine.kubectl("-n shop exec db-0 -- env").contains("password=pw"));
