@@ -323,7 +323,7 @@ fn ingress_classes_are_served_while_the_flag_lists_them() {
         assert_https_port_is_left_to(program, machine);
 
         up.end(rustix::process::Signal::TERM);
-        let _up = start("");
+        let _up = start("--forget ingress-classes");
         eventually(PATIENCE, "the classes are as before", || {
             let classes = machine.kubectl("get ingressclasses -o yaml");
             classes.contains("name: traefik") && !classes.contains("served-class")
