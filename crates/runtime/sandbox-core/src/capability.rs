@@ -1,6 +1,8 @@
 //! Capabilities by name and number, and the sets a container starts with.
 
+use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 
 use crate::spec::CapabilitySets;
 use knarr_cri_core::Capability;
@@ -77,6 +79,12 @@ pub fn number(name: &str) -> Option<u8> {
     let upper = name.to_ascii_uppercase();
     let short = upper.strip_prefix("CAP_").unwrap_or(&upper);
     NAMES.iter().position(|known| *known == short).and_then(|at| u8::try_from(at).ok())
+}
+
+/// The names of the capabilities in a mask, with `CAP_`.
+pub(crate) fn names(mask: u64) -> Vec<String> {
+    let held = NAMES.iter().enumerate().filter(|(bit, _)| mask >> *bit & 1 == 1);
+    held.map(|(_, name)| format!("CAP_{name}")).collect()
 }
 
 fn is_all(name: &str) -> bool {

@@ -1,9 +1,7 @@
 //! Container Device Interface (CDI): resolves qualified device names, `VENDOR/CLASS=NAME`, to
 //! container edits.
 //!
-//! Vendors install [`Spec`] files on the node. Hooks are vendor programs that run on the host for
-//! each container; those that modify its root file system are supported. Edits that this runtime
-//! cannot apply are rejected.
+//! Vendors install [`Spec`] files on the node. Edits that this runtime cannot apply are rejected.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -13,8 +11,9 @@ use alloc::vec::Vec;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use crate::hook::{Hook, Stage};
 use crate::spec::{
-    CdiAttributes, ContainerSpec, DeviceKind, DeviceNode, Hook, MountFlag, MountKind, MountSpec,
+    CdiAttributes, ContainerSpec, DeviceKind, DeviceNode, MountFlag, MountKind, MountSpec,
 };
 use knarr_cri_core::{ContainerConfig, MountPropagation};
 
@@ -149,6 +148,18 @@ fn find<'s>(
     Ok(None)
 }
 
+impl HookEdit {
+    /// The hook, with the stage that its name stands for.
+    fn staged(&self) -> Result<Hook, String> {
+        let name = &self.hook_name;
+        let stage = Stage::named(name).ok_or_else(|| format!("unknown hook name {name:?}"))?;
+        if self.hook.timeout.is_some_and(|seconds| seconds <= 0) {
+            return Err(format!("the timeout of a {name} hook must be greater than zero"));
+        }
+        Ok(Hook { stage, ..self.hook.clone() })
+    }
+}
+
 impl ContainerEdits {
     fn add(&mut self, device: &str, other: &Self) -> Result<(), String> {
         other.check_supported(device)?;
@@ -158,7 +169,10 @@ impl ContainerEdits {
         self.device_nodes.extend_from_slice(&other.device_nodes);
         self.mounts.extend_from_slice(&other.mounts);
         self.additional_gids.extend_from_slice(&other.additional_gids);
-        self.hooks.extend_from_slice(&other.hooks);
+        for edit in &other.hooks {
+            let hook = edit.staged().map_err(|error| format!("CDI device {device}: {error}"))?;
+            self.hooks.push(HookEdit { hook, ..edit.clone() });
+        }
         Ok(())
     }
 
@@ -170,14 +184,6 @@ impl ContainerEdits {
         }
         if self.intel_rdt.is_some() {
             return Err(unsupported("Intel RDT"));
-        }
-
-        let other_hook = self.hooks.iter().find(|edit| edit.hook_name != "createContainer");
-        if let Some(HookEdit { hook_name, .. }) = other_hook {
-            return Err(format!(
-                "CDI device {device} needs a hook {hook_name:?}, and only createContainer is \
-                 supported"
-            ));
         }
         Ok(())
     }

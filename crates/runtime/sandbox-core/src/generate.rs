@@ -256,6 +256,7 @@ pub fn container_spec(request: &ContainerRequest<'_>) -> Result<ContainerSpec, G
         users: request.users,
         mount_label: None,
         hooks: Vec::new(),
+        annotations: BTreeMap::new(),
     })
 }
 

@@ -12,6 +12,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+use crate::hook::Hook;
 use crate::record::stored;
 use crate::seccomp::Profile;
 use knarr_cri_core::{MountPropagation, NamespaceMode};
@@ -67,24 +68,12 @@ pub struct ContainerSpec {
     /// SELinux context of its files.
     #[serde(default)]
     pub mount_label: Option<String>,
-    /// `createContainer` hooks, which run after the root file system is set up and before it is
-    /// entered.
+    /// OCI hooks. Those of one stage run in this order.
     #[serde(default)]
     pub hooks: Vec<Hook>,
-}
-
-/// An OCI hook: a host program that runs for a container.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Hook {
-    /// Absolute path.
-    pub path: String,
-    /// Its arguments, the first of which is its name.
-    pub args: Vec<String>,
-    /// `NAME=value`.
-    pub env: Vec<String>,
-    /// The timeout, in seconds.
-    pub timeout: Option<i64>,
+    /// The annotations that its hooks see; empty if it has no hooks.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
 }
 
 /// The host uids and gids that a user namespace maps from 0 upwards.

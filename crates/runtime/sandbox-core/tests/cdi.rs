@@ -7,7 +7,8 @@ use knarr_images_core::image::ImageConfig;
 use knarr_json_core::{Value, json};
 use knarr_sandbox_core::cdi::{Spec, edits};
 use knarr_sandbox_core::generate::{ContainerRequest, container_spec};
-use knarr_sandbox_core::spec::{ContainerSpec, Hook, MountKind, Rootfs};
+use knarr_sandbox_core::hook::{Hook, Stage};
+use knarr_sandbox_core::spec::{ContainerSpec, MountKind, Rootfs};
 
 /// Applies CDI devices from these spec directories to a container.
 fn with(devices: &[&str], folders: &[&[Value]]) -> Result<ContainerSpec, String> {
@@ -49,7 +50,7 @@ fn cdi_edits_add_env_devices_mounts_groups_and_hooks() {
         "deviceNodes": [{"path": "/dev/gpu", "hostPath": "/dev/gpu7", "permissions": "rw"}],
         "mounts": [{"hostPath": "/lib/gpu", "containerPath": "/gpu", "options": ["ro", "rbind"]}],
         "additionalGids": [44],
-        "hooks": [{"hookName": "createContainer", "path": "/bin/x", "args": ["x", "y"],
+        "hooks": [{"hookName": "createRuntime", "path": "/bin/x", "args": ["x", "y"],
             "timeout": 5}]
     });
     let spec = with(&["vendor.com/gpu=one", "vendor.com/gpu=two"], &[&[file(edits)]]).unwrap();
@@ -68,8 +69,16 @@ fn cdi_edits_add_env_devices_mounts_groups_and_hooks() {
     assert!(matches!(&mount.kind, MountKind::Bind { source, .. } if source == "/lib/gpu"));
 
     assert_eq!(spec.process.user.additional_gids, [44]);
-    let Hook { path, args, env, timeout } = &spec.hooks[0];
+    let Hook { stage, path, args, env, timeout } = &spec.hooks[0];
+    assert_eq!(*stage, Stage::CreateRuntime);
     assert_eq!((&**path, args.len(), env.len(), *timeout), ("/bin/x", 2, 0, Some(5)));
+}
+
+#[test]
+fn hook_stored_without_a_stage_is_a_create_container_hook() {
+    let stored = json!({"path": "/bin/x", "args": [], "env": [], "timeout": null});
+    let hook: Hook = knarr_json_core::from_value(stored).unwrap();
+    assert_eq!(hook.stage, Stage::CreateContainer);
 }
 
 #[test]
@@ -86,8 +95,10 @@ fn unsupported_or_unresolvable_cdi_devices_are_rejected() {
     let refused = |edits: Value| with(&[one], &[&[file(edits)]]).unwrap_err();
     let hook = |name: &str, path: &str| json!({"hooks": [{"hookName": name, "path": path}]});
 
-    let why = "needs a hook \"prestart\", and only createContainer is supported";
-    assert_eq!(refused(hook("prestart", "/bin/x")), format!("CDI device {one} {why}"));
+    let why = "unknown hook name \"preStart\"";
+    assert_eq!(refused(hook("preStart", "/bin/x")), format!("CDI device {one}: {why}"));
+    let instant = json!({"hooks": [{"hookName": "poststop", "path": "/bin/x", "timeout": 0}]});
+    assert!(refused(instant).contains("must be greater than zero"));
     assert!(refused(hook("createContainer", "x")).contains("not an absolute path"));
     assert!(refused(json!({"deviceNodes": [{"path": "dev"}]})).contains("not an absolute path"));
     assert!(

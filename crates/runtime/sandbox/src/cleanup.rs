@@ -9,7 +9,7 @@ use knarr_mount::unmount_below;
 
 use crate::cgroup::Hierarchies;
 use crate::state::{self, Groups, SandboxDir, SandboxGroups};
-use crate::{netns, protocol};
+use crate::{netns, poststop, protocol};
 
 /// Kills and removes all sandboxes of a state directory, and the directory.
 ///
@@ -29,6 +29,9 @@ pub fn cleanup(state_dir: &Path) -> io::Result<()> {
 /// Kills and removes a sandbox, even a partially created one.
 pub(crate) fn remove_sandbox(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Result<()> {
     take_down(hierarchies, dir)?;
+    for id in dir.container_ids()? {
+        poststop::finish(&dir.container(&id));
+    }
     unmount_below(&dir.0)?;
     state::remove_dir(&dir.0)
 }

@@ -3,7 +3,7 @@
 //! A request that is too long for a packet is passed as an in-memory file attached to an empty
 //! packet.
 //!
-//! A connection carries one request and its reply, except for a pause, and for
+//! A connection carries one request and its reply, except for a pause, a start with hooks, and
 //! [`Request::Subscribe`], which is answered by [`Reply::Hello`] and then by [`Reply::Exited`] for
 //! every exit. The standard streams of an `Exec` are passed with the request as descriptors, so the
 //! shim copies none of their bytes; a terminal's master is passed back with [`Reply::Started`]. The
@@ -19,6 +19,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use knarr_sandbox_core::hook::Stage;
 use knarr_sandbox_core::spec::{ContainerSpec, MountKind, Process};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{
@@ -30,10 +31,10 @@ use serde::{Deserialize, Serialize};
 
 /// The version of this protocol and of the records that a shim reads. 2 added attach, 3 requests in
 /// files, 4 an image's `VOLUME`s, 5 image volumes (whose Pods had no shim before), 6 hooks and
-/// AppArmor, 7 pauses.
-pub(crate) const VERSION: u32 = 7;
+/// AppArmor, 7 pauses, 8 hooks of all stages.
+pub(crate) const VERSION: u32 = 8;
 /// How long a shim may take to answer: as long as the kubelet waits for a runtime.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(120);
+pub(crate) const ANSWERS_WITHIN: Duration = Duration::from_secs(120);
 /// Largest message in a packet.
 const MAX_MESSAGE: usize = 128 * 1024;
 /// The largest request, more than execve accepts.
@@ -48,6 +49,10 @@ pub(crate) enum Request {
     Subscribe,
     /// Start a container, whose specification is in the state directory.
     Start { id: String },
+    /// Continues a `Start` on its connection: after `Creating`, and after `Started` if there are
+    /// `poststart` hooks. An error kills the container, as does closing the connection while this
+    /// request is due.
+    HooksEnded { id: String, error: Option<String> },
     /// Send `signal`, after `timeout_ms` SIGKILL; answered when the container has ended.
     Stop { id: String, signal: i32, timeout_ms: u64 },
     /// Open the log file again by its path.
@@ -89,6 +94,11 @@ pub(crate) enum Reply {
         /// The exits that have no `exit.json` yet, by container ID.
         #[serde(default)]
         unsaved_exits: BTreeMap<String, Exit>,
+    },
+    /// A container with hooks for the node has its namespaces and mounts, and waits for
+    /// `HooksEnded`.
+    Creating {
+        pid: i32,
     },
     /// The process runs.
     Started {
@@ -294,6 +304,13 @@ pub(crate) fn spec_for_version(version: u32, mut spec: ContainerSpec) -> Contain
         spec.mounts.retain(|mount| mount.kind != MountKind::Volume);
     }
     spec
+}
+
+/// Whether a shim of this version supports a container's hooks. One that knows no stages would run
+/// them all as `createContainer`.
+pub(crate) fn runs_hooks(version: u32, spec: &ContainerSpec) -> bool {
+    let since = |stage| if stage == Stage::CreateContainer { 6 } else { 8 };
+    spec.hooks.iter().all(|hook| version >= since(hook.stage))
 }
 
 /// The version of `container.json` that a shim of some version reads.

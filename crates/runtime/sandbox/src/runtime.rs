@@ -7,6 +7,7 @@
 
 mod adopt;
 mod details;
+mod hooks;
 mod labels;
 mod pause;
 mod pod_resources;
@@ -36,6 +37,8 @@ use knarr_sandbox_core::capability;
 use knarr_sandbox_core::cdi::ContainerEdits;
 use knarr_sandbox_core::generate;
 use knarr_sandbox_core::generate::ContainerRequest;
+use knarr_sandbox_core::hook::Stage;
+use knarr_sandbox_core::oci;
 use knarr_sandbox_core::selinux::ContainerContexts;
 use knarr_sandbox_core::spec::{IdRange, NetworkNs, Process, Rootfs, Stdio};
 
@@ -46,7 +49,7 @@ use crate::protocol::{self, Exit, Reply, Request};
 use crate::selinux;
 use crate::state::{self, ContainerDir, ContainerRecord, SandboxDir, SandboxRecord};
 use crate::watch::Watcher;
-use crate::{Error, cleanup, netns, sys};
+use crate::{Error, cleanup, netns, poststop, sys};
 
 /// How long a shim may take to end a container after SIGKILL.
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
@@ -349,11 +352,22 @@ impl Runtime {
         Err(Error::Start(format!("pod shim: {message}")))
     }
 
-    /// Kills the sandbox's containers and ends its shim. Stopping twice is fine.
+    /// Kills the sandbox's containers, ends its shim, and waits for their `poststop` hooks.
+    /// Stopping twice is fine.
     ///
     /// # Errors
     /// Its processes do not exit.
     pub fn stop_pod_sandbox(&self, id: &str) -> Result<(), Error> {
+        self.end_processes(id)?;
+
+        // The kubelet releases the Pod's devices next.
+        for container in self.inner.containers_of(id) {
+            poststop::finish(&self.inner.sandbox_dir(id).container(&container));
+        }
+        Ok(())
+    }
+
+    fn end_processes(&self, id: &str) -> Result<(), Error> {
         if self.inner.is_unreadable(id) {
             return self.inner.take_down(id);
         }
@@ -470,17 +484,20 @@ impl Runtime {
         let mut spec = generate::container_spec(&request)
             .map_err(|error| Error::Invalid(error.to_string()))?;
         edits.apply(&mut spec);
+        if !spec.hooks.is_empty() {
+            spec.annotations = oci::annotations(sandbox_id, sandbox_config, config);
+        }
 
         warn_of_unknown_capabilities(sandbox_config, config);
 
         self.inner.label(&mut spec, &effective_config, sandbox_label.as_deref())?;
         spec.process.apparmor = self.inner.apparmor.profile(&config.linux.security_context)?;
 
-        // Shims before protocol version 6 support neither AppArmor nor hooks.
+        // Shims before protocol version 6 do not support AppArmor.
         let is_confined = spec.process.apparmor.is_some();
         let requires_apparmor = config.linux.security_context.apparmor.is_some() && is_confined;
-        if shim_version < 6 && (requires_apparmor || !spec.hooks.is_empty()) {
-            let message = "the sandbox predates the node's upgrade; this needs a new sandbox";
+        if (shim_version < 6 && requires_apparmor) || !protocol::runs_hooks(shim_version, &spec) {
+            let message = "the sandbox predates the node's upgrade; recreate the Pod";
             return Err(Error::Invalid(message.into()));
         }
 
@@ -575,6 +592,7 @@ impl Runtime {
             hierarchies.kill(&cgroup).map_err(io_error("empty the container's cgroup"))?;
             hierarchies.remove(&cgroup).map_err(io_error("remove the container's cgroup"))?;
         }
+        poststop::finish(&dir);
         state::remove_dir(&dir.0).map_err(io_error("remove the container"))?;
         self.inner.lock().containers.remove(id);
         Ok(())
@@ -799,9 +817,8 @@ impl Inner {
     fn record_exit(&self, id: &str, exit: &Exit) {
         self.load_user(id);
         let mut state = self.lock();
-        let Some(Container { status, pid, root, .. }) = state.containers.get_mut(id) else {
-            return;
-        };
+        let Some(container) = state.containers.get_mut(id) else { return };
+        let Container { sandbox, record, status, pid, root } = container;
         if status.state == ContainerState::Exited {
             return;
         }
@@ -814,7 +831,13 @@ impl Inner {
         (status.reason, status.message) = (exit.reason.clone(), exit.message.clone());
 
         let event = Event::ContainerExited(Box::new(status.clone()));
+        let has_poststop = Stage::Poststop.is_in(&record.spec.hooks);
+        let dir = self.sandbox_dir(sandbox).container(id);
         drop(state);
+
+        if has_poststop {
+            poststop::begin(dir);
+        }
         self.report(event);
     }
 

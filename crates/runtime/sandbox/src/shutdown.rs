@@ -14,7 +14,7 @@ use tracing::warn;
 
 use crate::protocol::{self, Exit, Reply, Request};
 use crate::state::{self, ContainerDir, SandboxDir};
-use crate::sys;
+use crate::{poststop, sys};
 
 /// How long shims get to report an exit after SIGKILL, and to end.
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
@@ -109,6 +109,7 @@ impl LiveContainer {
 
         let dir = self.sandbox.container(&self.id);
         logged(&dir.0, mark_interrupted(&dir));
+        poststop::finish(&dir);
         Ok(())
     }
 }

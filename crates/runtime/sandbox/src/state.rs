@@ -10,6 +10,8 @@
 //!     containers/<container id>/
 //!         container.json      configuration and specification
 //!         user.json           the IDs of the first process, written by it before it runs
+//!         config.json         the OCI configuration, only for a container with hooks
+//!         poststop.json       the `poststop` hooks, until they have run
 //!         running.json        written by the shim when the process runs
 //!         exit.json           written by the shim when it has ended
 //!         oom.json            the last OOM kill of this container or an earlier attempt
@@ -115,6 +117,22 @@ impl ContainerDir {
 
     pub(crate) fn record(&self) -> PathBuf {
         self.0.join("container.json")
+    }
+
+    pub(crate) fn id(&self) -> String {
+        self.0.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
+    pub(crate) fn oci_config(&self) -> PathBuf {
+        self.0.join("config.json")
+    }
+
+    pub(crate) fn poststop(&self) -> PathBuf {
+        self.0.join("poststop.json")
+    }
+
+    pub(crate) fn rootfs(&self) -> PathBuf {
+        self.0.join("rootfs")
     }
 
     pub(crate) fn user(&self) -> PathBuf {

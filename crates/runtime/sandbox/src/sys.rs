@@ -203,6 +203,16 @@ pub(crate) fn reset_signals() {
     }
 }
 
+/// Makes a command start with default signals, and be killed when the calling thread ends.
+pub(crate) fn tie_to_this_thread(command: &mut std::process::Command) {
+    let prepare = || {
+        reset_signals();
+        prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0)
+    };
+    // SAFETY: the closure makes only system calls, and neither allocates nor locks.
+    unsafe { std::os::unix::process::CommandExt::pre_exec(command, prepare) };
+}
+
 /// Sleeps forever as PID 1 of a shared namespace. With SIGCHLD ignored, the kernel reaps its
 /// orphans.
 pub(crate) fn adopt_orphans() -> ! {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use knarr_cri_core::ContainerState;
 
 use super::{Runtime, unexpected};
-use crate::protocol::{Exit, Reply, Request};
+use crate::protocol::{Exit, Reply};
 use crate::{Error, state};
 
 /// How the kernel refuses the `volatile` overlay that shims up to 0.4.0 mount, while a past write
@@ -27,9 +27,8 @@ impl Runtime {
         }
 
         self.inner.wait_for_volumes(id);
-        let request = Request::Start { id: id.to_string() };
         let reply =
-            self.inner.bound_memory(&sandbox).and_then(|()| self.inner.ask(&sandbox, &request));
+            self.inner.bound_memory(&sandbox).and_then(|()| self.inner.start_with_hooks(id));
         let error = match reply {
             Ok(Reply::Started { pid, at }) => {
                 self.inner.record_start(id, pid, at);

@@ -16,7 +16,7 @@ use std::os::unix::fs::MetadataExt;
 
 use knarr_mount::beneath;
 use knarr_sandbox_core::seccomp::Arch;
-use knarr_sandbox_core::spec::{ContainerSpec, IdRange, MountKind, Process, Stdio};
+use knarr_sandbox_core::spec::{IdRange, MountKind, Process, Stdio};
 use knarr_sandbox_core::user;
 use knarr_sandbox_core::user::Identity;
 use rustix::fs::{CWD, FileType, OFlags, ResolveFlags, Uid};
@@ -24,13 +24,14 @@ use rustix::io::Errno;
 use rustix::process::{chdir, getcwd};
 use serde::{Deserialize, Serialize};
 
+use super::hooks::Bundle;
 use super::rootfs::{self, Failure, FailureContext};
 use super::single_user::OwnProcess;
 use crate::apparmor::NextProgram;
 use crate::cgroup::Hierarchies;
 use crate::protocol;
 use crate::selinux::NextContext;
-use crate::state::{ContainerDir, UserRecord};
+use crate::state::UserRecord;
 use crate::sys::{self, Forked};
 
 /// Most bytes read of /etc/passwd and /etc/group.
@@ -47,12 +48,16 @@ pub(super) enum ChildMessage {
     Terminal,
     /// The PID of the sibling that takes over from the child; its pidfd is passed with the message.
     Successor(i32),
+    /// The container has its mounts. The child waits while the node's hooks run.
+    Creating,
+    /// A program of the container is about to run beside the child.
+    Exposed,
 }
 
 /// How a child enters its container, in runc's terms.
 pub(super) enum InitType<'a> {
     /// Creates the container.
-    Standard { dir: &'a ContainerDir, spec: &'a ContainerSpec, hierarchies: &'a Hierarchies },
+    Standard { bundle: Bundle<'a>, hierarchies: &'a Hierarchies },
     /// Joins a running container, by a pidfd of its first process.
     Setns { container: BorrowedFd<'a> },
 }
@@ -60,8 +65,9 @@ pub(super) enum InitType<'a> {
 impl InitType<'_> {
     /// Whether the child mounts a `/dev` of the container's own, and no volume takes its place.
     fn makes_dev(&self) -> bool {
-        let Self::Standard { spec, .. } = self else { return false };
-        let dev = spec.mounts.iter().rfind(|mount| mount.target.trim_end_matches('/') == "/dev");
+        let Self::Standard { bundle, .. } = self else { return false };
+        let mounts = &bundle.spec.mounts;
+        let dev = mounts.iter().rfind(|mount| mount.target.trim_end_matches('/') == "/dev");
         dev.is_some_and(|mount| matches!(mount.kind, MountKind::Fs { .. }))
     }
 }
@@ -70,6 +76,8 @@ impl InitType<'_> {
 pub(super) struct Processes<'a> {
     /// A pidfd of one of its processes.
     pub(super) member: BorrowedFd<'a>,
+    /// The PID of that process.
+    pub(super) pid: i32,
     /// Where the namespace's procfs is mounted, if a new root file system needs it.
     pub(super) proc: Option<std::path::PathBuf>,
 }
@@ -136,13 +144,13 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
     let selinux = process.selinux_label.as_ref().map(|label| (label, NextContext::open()));
     let apparmor = process.apparmor.as_ref().map(|profile| (profile, NextProgram::open()));
     let user_file = match &task.init_type {
-        InitType::Standard { dir, .. } => Some(fs::File::create(dir.user())),
+        InitType::Standard { bundle, .. } => Some(fs::File::create(bundle.dir.user())),
         InitType::Setns { .. } => None,
     };
     let single_user = knarr_mount::has_one_user().then(OwnProcess::open);
     let single_user = single_user.transpose().context(|| "open /proc/self".into())?;
 
-    enter(task)?;
+    enter(socket, task)?;
     if let Some((profile, next)) = apparmor {
         let applied = next.and_then(|next| next.confine(profile));
         applied.context(|| format!("apply AppArmor profile {profile:?}"))?;
@@ -184,10 +192,21 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
     // Again, because a change of user and a fork both clear the parent-death signal.
     die_with_the_shim(socket)?;
 
-    let program = program(process, &identity)?;
+    finish(socket, task, &identity)
+}
+
+/// The last steps, which the container's own process takes without privileges.
+fn finish(socket: &OwnedFd, task: &Task<'_>, identity: &Identity) -> Result<Program, Failure> {
+    let process = task.process;
+    let env = environment(process, identity);
+    let program = program(process, &env)?;
+
     // Without no_new_privs, `drop_privileges` has already loaded the filter.
     if process.no_new_privs {
         load_filter(process)?;
+    }
+    if let InitType::Standard { bundle, .. } = &task.init_type {
+        bundle.start(socket, &env)?;
     }
     Ok(program)
 }
@@ -212,12 +231,14 @@ fn record_user(mut file: fs::File, identity: &Identity) -> std::io::Result<()> {
 }
 
 /// Enters the container's mounts; from here on every path is the container's.
-fn enter(task: &Task<'_>) -> Result<(), Failure> {
+fn enter(socket: &OwnedFd, task: &Task<'_>) -> Result<(), Failure> {
     match &task.init_type {
-        InitType::Standard { dir, spec, hierarchies } => {
+        InitType::Standard { bundle, hierarchies } => {
             let processes = task.processes.as_ref();
             let proc = processes.map(|processes| rootfs::proc_of(processes)).transpose()?;
-            rootfs::enter(dir, spec, hierarchies, proc, task.users)
+            let member = processes.map(|processes| processes.pid);
+            let run_hooks = |identity: &Identity| bundle.create(socket, identity, member);
+            rootfs::enter(bundle.dir, bundle.spec, hierarchies, proc, task.users, run_hooks)
         }
         InitType::Setns { container } => {
             // A node in a user namespace may share with its containers a cgroup namespace that it
@@ -479,19 +500,23 @@ fn enter_cwd(cwd: &str) -> Result<(), Failure> {
     }
 }
 
-fn program(process: &Process, identity: &Identity) -> Result<Program, Failure> {
-    let name = process.args.first().ok_or("no command specified")?;
-    let value = |key: &str| process.env.iter().find_map(|pair| pair.strip_prefix(key));
-    let path = find_program(name, value("PATH=").unwrap_or_default())?;
-
+/// The configured environment, with the user's `HOME` if it has none.
+fn environment(process: &Process, identity: &Identity) -> Vec<String> {
     let mut env = process.env.clone();
-    if value("HOME=").is_none_or(str::is_empty) {
+    if env.iter().find_map(|pair| pair.strip_prefix("HOME=")).is_none_or(str::is_empty) {
         env.retain(|pair| !pair.starts_with("HOME="));
         env.push(format!("HOME={}", identity.home));
     }
+    env
+}
+
+fn program(process: &Process, env: &[String]) -> Result<Program, Failure> {
+    let name = process.args.first().ok_or("no command specified")?;
+    let search = env.iter().find_map(|pair| pair.strip_prefix("PATH="));
+    let path = find_program(name, search.unwrap_or_default())?;
 
     let path = CString::new(path).context(|| "the path has a zero byte".into())?;
-    Ok(Program { path, args: to_c_strings(&process.args)?, env: to_c_strings(&env)? })
+    Ok(Program { path, args: to_c_strings(&process.args)?, env: to_c_strings(env)? })
 }
 
 fn to_c_strings(texts: &[String]) -> Result<Vec<CString>, Failure> {

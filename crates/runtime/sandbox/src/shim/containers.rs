@@ -1,15 +1,20 @@
 //! Containers and exec processes in the shim: forking, monitoring, stopping and exit status.
 
+mod node_hooks;
+
 use std::fs;
 use std::io::ErrorKind;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use knarr_cri_core::NamespaceMode;
+use knarr_sandbox_core::hook;
 use knarr_sandbox_core::spec::{ContainerSpec, Process, Stdio};
 use rustix::pipe::{PipeFlags, pipe_with};
 
+use self::node_hooks::NodeHooks;
 use super::child::{self, ChildMessage, InitType, Processes, Streams, Task, Users};
+use super::hooks::Bundle;
 use super::logs::{Log, Output, StreamState};
 use super::rootfs::{self, Failure, FailureContext};
 use super::{ClientId, Shim, Source, Starting};
@@ -31,6 +36,8 @@ pub(super) struct Container {
     /// Attachments whose end closes the input (`stdinOnce`).
     pub(super) once: Vec<ClientId>,
     setup: Option<Setup>,
+    /// Set while its start depends on hooks that a client runs.
+    node_hooks: Option<NodeHooks>,
     failure: Option<Failure>,
     /// The client to notify of the failure, once the child is reaped.
     failure_client: Option<ClientId>,
@@ -44,9 +51,9 @@ struct Setup {
     socket: OwnedFd,
     source: u64,
     client: ClientId,
-    /// Whether the final process has started. A container can see it and may have taken it over, so
-    /// its messages may be displayed but are never acted on.
-    has_successor: bool,
+    /// Whether a container can see the process. It may have taken it over, so its messages may be
+    /// displayed but are never acted on.
+    is_exposed: bool,
 }
 
 /// Whether a starting child sent a message.
@@ -162,11 +169,12 @@ impl Shim {
         let (ours, theirs) = protocol::pair().context(|| "socket".into())?;
         let processes = self.processes_of(&spec)?;
 
+        let shim_pid = std::process::id().cast_signed();
         let pid_flag = if spec.pid == NamespaceMode::Container { sys::NEWPID } else { 0 };
         let Some(process) = sys::fork(pid_flag | sys::NEWNS).context(|| "fork".into())? else {
             // In the child, which never returns.
-            let init_type =
-                InitType::Standard { dir: &dir, spec: &spec, hierarchies: &self.hierarchies };
+            let bundle = Bundle { dir: &dir, spec: &spec, sandbox: &self.record.spec, shim_pid };
+            let init_type = InitType::Standard { bundle, hierarchies: &self.hierarchies };
             let users = self.users_of(&spec);
             let task = Task { init_type, process: &spec.process, processes, users };
             child::run(&theirs, &task, pipes.theirs);
@@ -181,6 +189,7 @@ impl Shim {
         })?;
 
         let mut container = Container {
+            node_hooks: hook::any_on_node(&spec.hooks).then_some(NodeHooks::Creating(client)),
             spec,
             dir,
             process,
@@ -196,14 +205,24 @@ impl Shim {
             kill_at: None,
         };
 
-        for (stream, output) in pipes.outputs.into_iter().enumerate() {
+        self.watch_outputs(id, &mut container, pipes.outputs)?;
+        self.containers.insert(id.to_string(), container);
+        Ok(())
+    }
+
+    fn watch_outputs(
+        &mut self,
+        id: &str,
+        container: &mut Container,
+        outputs: [Option<Output>; 2],
+    ) -> Result<(), Failure> {
+        for (stream, output) in outputs.into_iter().enumerate() {
             let source = Source::Output { container: id.into(), stream };
             container.outputs[stream] = output;
             if let Some(output) = &mut container.outputs[stream] {
                 output.source = self.watch(output.fd(), source).context(|| "watch".into())?;
             }
         }
-        self.containers.insert(id.to_string(), container);
         Ok(())
     }
 
@@ -217,7 +236,7 @@ impl Shim {
             }
             NamespaceMode::Target => (&self.running(&spec.pid_target)?.process, None),
         };
-        Ok(Some(Processes { member: process.pidfd.as_fd(), proc }))
+        Ok(Some(Processes { member: process.pidfd.as_fd(), pid: process.pid, proc }))
     }
 
     /// A container that others may enter. A starting one may still have the node's mounts.
@@ -241,7 +260,7 @@ impl Shim {
         let source =
             self.watch(&socket, Source::Setup(starting)).context(|| "watch the child".into())?;
         protocol::send(&socket, &(), &[]).context(|| "release the child".into())?;
-        Ok(Setup { socket, source, client, has_successor: false })
+        Ok(Setup { socket, source, client, is_exposed: false })
     }
 
     pub(super) fn pump(&mut self, source: u64, id: &str, stream: usize) {
@@ -264,17 +283,19 @@ impl Shim {
     /// Reads a starting child's next message, if any; EOF means that the program runs. Never
     /// blocks, since others may stop the child (SIGSTOP).
     pub(super) fn read_child_message(&mut self, source: u64, starting: &Starting) -> Progress {
-        let Some(Setup { socket, has_successor: in_sight, .. }) = self.setup_of(starting) else {
+        let Some(Setup { socket, is_exposed, .. }) = self.setup_of(starting) else {
             return Progress::Nothing;
         };
 
         match protocol::receive_now::<ChildMessage>(socket) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Progress::Nothing,
             Ok(Some((ChildMessage::Failed(message), _))) => self.record_failure(starting, message),
-            Ok(Some(_)) if *in_sight => {}
+            Ok(Some(_)) if *is_exposed => {}
+            Ok(Some((ChildMessage::Exposed, _))) => *is_exposed = true,
+            Ok(Some((ChildMessage::Creating, _))) => self.request_hooks(starting),
             Ok(Some((ChildMessage::Terminal, mut fds))) => self.store_terminal(starting, fds.pop()),
             Ok(Some((ChildMessage::Successor(pid), mut fds))) => {
-                *in_sight = true;
+                *is_exposed = true;
                 if let Some(pidfd) = fds.pop() {
                     self.replace_with_successor(starting, Forked { pid, pidfd });
                 }
@@ -299,7 +320,7 @@ impl Shim {
             Starting::Container(id) => {
                 let container = self.containers.get_mut(id).expect("it was just found");
                 container.process = process;
-                !container.stopping.is_empty()
+                !container.stopping.is_empty() || container.failure.is_some()
             }
             Starting::Exec(id) => {
                 let exec = self.execs.get_mut(id).expect("it was just found");
@@ -345,6 +366,11 @@ impl Shim {
     fn container_started(&mut self, id: &str) {
         let container = self.containers.get_mut(id).expect("it was just found");
         let Some(setup) = container.setup.take() else { return };
+        if matches!(container.node_hooks, Some(NodeHooks::Creating(_))) {
+            container
+                .failure
+                .get_or_insert_with(|| "the container was killed as it started".into());
+        }
         if container.failure.is_some() {
             container.failure_client = Some(setup.client);
             return;
@@ -414,7 +440,7 @@ impl Shim {
         let Some(forked) = sys::fork(0).context(|| "fork".into())? else {
             // In the child, which never returns.
             let member = container.process.pidfd.as_fd();
-            let processes = Some(Processes { member, proc: None });
+            let processes = Some(Processes { member, pid: init, proc: None });
             let init_type = InitType::Setns { container: member };
             let task =
                 Task { init_type, process, processes, users: self.users_of(&container.spec) };
@@ -657,7 +683,7 @@ mod tests {
             client: 0,
             process: Forked { pid, pidfd: sys::pidfd_open(pid).unwrap() },
             cgroup: String::new(),
-            setup: Some(Setup { socket, source, client: 0, has_successor: false }),
+            setup: Some(Setup { socket, source, client: 0, is_exposed: false }),
             failure: None,
             terminal: None,
             kill_at: None,

@@ -1,89 +1,85 @@
-//! OCI `createContainer` hooks: host programs, supplied by device vendors, that modify a
-//! container's root file system before it is entered.
-//!
-//! A hook runs in the container's mount namespace, but still sees the node's files, with the
-//! container's below them. The state on its standard input names a directory with a `config.json`.
+//! The part that a container's first process has in OCI hooks: it writes `config.json`, waits for
+//! the node's hooks, and runs those of `createContainer` and `startContainer`.
 
-use std::fs::File;
-use std::io::{Read, Seek, Write};
-use std::os::fd::AsFd;
-use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::os::fd::OwnedFd;
 
-use knarr_sandbox_core::spec::Hook;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use knarr_sandbox_core::hook::{self, Stage, State};
+use knarr_sandbox_core::oci::{self, Resolved};
+use knarr_sandbox_core::spec::{ContainerSpec, DeviceKind, DeviceNode, SandboxSpec};
+use knarr_sandbox_core::user::Identity;
+use rustix::fs::{FileType, major, minor};
 
-use super::rootfs::{Failure, FailureContext};
-use crate::state::ContainerDir;
-use crate::sys;
+use super::child::ChildMessage;
+use super::rootfs::{Failure, FailureContext, HostDevice};
+use crate::hook::{Invocation, state_of};
+use crate::protocol;
+use crate::state::{self, ContainerDir};
 
-const VERSION: &str = "1.2.0";
-/// A hook's default timeout, in seconds.
-const TIMEOUT: i64 = 60;
-/// The most bytes kept of a failed hook's output.
-const MAX_OUTPUT: u64 = 4096;
-
-/// Runs hooks in order; the first that fails keeps the container from starting.
-pub(super) fn run(hooks: &[Hook], dir: &ContainerDir, root: &Path) -> Result<(), Failure> {
-    if hooks.is_empty() {
-        return Ok(());
-    }
-
-    let config = knarr_json_core::json!({"ociVersion": VERSION, "root": {"path": root}});
-    std::fs::write(dir.0.join("config.json"), config.to_string())
-        .context(|| "write config.json".into())?;
-
-    let id = dir.0.file_name().unwrap_or_default().to_string_lossy();
-    let state = knarr_json_core::json!({"ociVersion": VERSION, "id": id, "status": "creating",
-        "pid": std::process::id(), "bundle": dir.0});
-    let run = |hook: &Hook| run_one(hook, &state.to_string());
-    hooks
-        .iter()
-        .try_for_each(|hook| run(hook).context(|| format!("createContainer hook {}", hook.path)))
+/// A container's directory and its specification, which OCI calls a bundle.
+pub(super) struct Bundle<'a> {
+    pub(super) dir: &'a ContainerDir,
+    pub(super) spec: &'a ContainerSpec,
+    pub(super) sandbox: &'a SandboxSpec,
+    pub(super) shim_pid: i32,
 }
 
-fn run_one(hook: &Hook, state: &str) -> Result<(), Failure> {
-    let (name, args) = match hook.args.split_first() {
-        Some((name, args)) => (name.as_str(), args),
-        None => (hook.path.as_str(), [].as_slice()),
-    };
-    let mut command = Command::new(&hook.path);
-    command.arg0(name).args(args).env_clear();
-    command.envs(hook.env.iter().filter_map(|pair| pair.split_once('=')));
+impl Bundle<'_> {
+    /// Takes the container through the stages before `pivot_root`. A `createContainer` hook is in
+    /// its mount namespace, but still sees the node's files, with the container's below them.
+    pub(super) fn create(
+        &self,
+        shim: &OwnedFd,
+        identity: &Identity,
+        pid_namespace_of: Option<i32>,
+    ) -> Result<(), Failure> {
+        let root = self.dir.rootfs();
+        let devices = self.spec.devices.iter().map(with_numbers).collect::<Result<Vec<_>, _>>()?;
+        let resolved = Resolved {
+            root: &root.to_string_lossy(),
+            identity,
+            devices: &devices,
+            shim_pid: self.shim_pid,
+            pid_namespace_of,
+        };
+        state::write(&self.dir.oci_config(), &oci::config(self.spec, self.sandbox, &resolved))
+            .context(|| "write config.json".into())?;
 
-    // Use files, so that a hook that does not read, or writes a lot, cannot block.
-    let mut input = memory_file().context(|| "make a file".into())?;
-    let mut errors = memory_file().context(|| "make a file".into())?;
-    input.write_all(state.as_bytes()).and_then(|()| input.rewind()).context(|| "write".into())?;
-    let stderr = errors.try_clone().context(|| "make a file".into())?;
-    command.stdin(input).stdout(Stdio::null()).stderr(stderr);
+        if hook::any_on_node(&self.spec.hooks) {
+            wait_for_node_hooks(shim).context(|| "wait for the node's hooks".into())?;
+        }
 
-    let mut child = command.spawn().context(|| "start".into())?;
-    if !ends_within(&child, hook.timeout.unwrap_or(TIMEOUT))? {
-        let _ = child.kill();
-        let _ = child.wait();
-        return Err("timed out".into());
+        let state = self.state();
+        let invocation = Invocation { state: &state, cwd: Some(&root), default_env: None };
+        invocation.run_stage(&self.spec.hooks, Stage::CreateContainer)
     }
 
-    let status = child.wait().context(|| "wait".into())?;
-    if status.success() {
-        return Ok(());
+    /// Runs the `startContainer` hooks. They are programs of the container, so this process must
+    /// be as confined as its program, whose environment is `env`.
+    pub(super) fn start(&self, shim: &OwnedFd, env: &[String]) -> Result<(), Failure> {
+        if !Stage::StartContainer.is_in(&self.spec.hooks) {
+            return Ok(());
+        }
+        protocol::send(shim, &ChildMessage::Exposed, &[]).context(|| "notify the shim".into())?;
+
+        let state = self.state();
+        let invocation = Invocation { state: &state, cwd: None, default_env: Some(env) };
+        invocation.run_stage(&self.spec.hooks, Stage::StartContainer)
     }
-    let mut output = Vec::new();
-    let _ = errors.rewind().and_then(|()| errors.take(MAX_OUTPUT).read_to_end(&mut output));
-    Err(format!("{status}: {}", String::from_utf8_lossy(&output).trim()))
+
+    fn state(&self) -> State {
+        state_of(self.dir, self.spec, std::process::id().cast_signed())
+    }
 }
 
-fn memory_file() -> std::io::Result<File> {
-    let fd = rustix::fs::memfd_create("hook", rustix::fs::MemfdFlags::CLOEXEC)?;
-    Ok(File::from(fd))
+fn wait_for_node_hooks(shim: &OwnedFd) -> std::io::Result<()> {
+    protocol::send(shim, &ChildMessage::Creating, &[])?;
+    protocol::receive::<()>(shim)?.ok_or(std::io::ErrorKind::UnexpectedEof)?;
+    Ok(())
 }
 
-fn ends_within(child: &Child, seconds: i64) -> Result<bool, Failure> {
-    let pid = i32::try_from(child.id()).context(|| "process id".into())?;
-    let handle = sys::pidfd_open(pid).context(|| "wait".into())?;
-    let timeout = Timespec { tv_sec: seconds, tv_nsec: 0 };
-    let ended = poll(&mut [PollFd::new(&handle.as_fd(), PollFlags::IN)], Some(&timeout));
-    ended.map(|count| count > 0).context(|| "wait".into())
+/// A device node with the kind and the numbers that it has on the host.
+fn with_numbers(node: &DeviceNode) -> Result<DeviceNode, Failure> {
+    let HostDevice { kind, number, .. } = HostDevice::of(node)?;
+    let kind = if kind == FileType::BlockDevice { DeviceKind::Block } else { DeviceKind::Char };
+    Ok(DeviceNode { kind, major: major(number), minor: minor(number), ..node.clone() })
 }

@@ -272,6 +272,7 @@ impl Shim {
         match request {
             Request::Subscribe => self.subscribe(client),
             Request::Start { id } => self.start_container(client, &id),
+            Request::HooksEnded { id, error } => self.hooks_ended(client, &id, error),
             Request::Stop { id, signal, timeout_ms } => {
                 // The pause would use up the container's grace period.
                 self.abort_pause("one of its containers is being stopped");
@@ -327,12 +328,17 @@ impl Shim {
         }
     }
 
-    /// Closing a connection kills the exec that it waits for, and ends its attachment or pause.
+    /// Closing a connection kills the exec that it waits for and the container whose hooks it runs,
+    /// and ends its attachment or pause.
     fn forget_client(&mut self, client: ClientId) {
         self.sources.remove(&client);
-        self.clients.remove(&client);
+        if let Some(socket) = self.clients.remove(&client) {
+            // A child that waits for hooks has a copy, which would keep reporting EOF.
+            let _ = epoll::delete(&self.epoll, &socket);
+        }
         self.detach(client);
         self.end_pause_of(client);
+        self.abort_start_by(client);
         self.subscribers.retain(|id| *id != client);
         let of_client = self.execs.values().filter(|exec| exec.client == client);
         of_client.for_each(|exec| containers::hang_up(&self.hierarchies, exec));

@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use knarr_cri_core::MountPropagation;
 use knarr_mount::beneath;
 use knarr_sandbox_core::spec::{ContainerSpec, MountFlag, MountKind, MountSpec, Rootfs};
+use knarr_sandbox_core::user::Identity;
 use rustix::fs::{
     AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, StatxFlags, Uid, XattrFlags,
 };
@@ -29,7 +30,6 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, O
 
 pub(super) use self::devices::{HostDevice, mount_console};
 use super::child::{self, Processes, Users};
-use super::hooks;
 use crate::cgroup::{CgroupView, Hierarchies};
 use crate::overlay::Overlay;
 use crate::state::ContainerDir;
@@ -52,12 +52,14 @@ impl<T, E: std::fmt::Display> FailureContext<T> for Result<T, E> {
 /// Builds a container's root file system and pivots into it.
 ///
 /// `proc` is the procfs to mount at /proc; `None` for that of this process's PID namespace.
+/// If the container has hooks, `run_hooks` gets its user once its mounts and devices exist.
 pub(super) fn enter(
     dir: &ContainerDir,
     spec: &ContainerSpec,
     hierarchies: &Hierarchies,
     proc: Option<OwnedFd>,
     users: Option<Users<'_>>,
+    run_hooks: impl FnOnce(&Identity) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     sys::clear_umask();
     // Open the sources before this namespace leaves the node's peer groups: slave mounts need them.
@@ -71,7 +73,7 @@ pub(super) fn enter(
     let null = null_device()?;
 
     make_private()?;
-    let point = dir.0.join("rootfs");
+    let point = dir.rootfs();
     let label = spec.mount_label.as_deref();
     mount_overlay(dir, &spec.rootfs, &point, users, label)?;
     for (number, (mount, source)) in spec.mounts.iter().zip(&mut sources).enumerate() {
@@ -93,17 +95,19 @@ pub(super) fn enter(
 
     let requested = spec.devices.iter().map(HostDevice::of).collect::<Result<Vec<_>, _>>()?;
     let shared = host_devices.iter().map(|(node, host)| (node, host));
+    let user = || child::identity(&spec.process, |path, flags| root.open(path, flags));
     for device in spec.devices.iter().zip(&requested).chain(shared) {
-        let user = || child::identity(&spec.process, |path, flags| root.open(path, flags));
         root.create_device(device, user, users.map(|users| users.range))?;
     }
     root.create_dev_links();
     // If it cannot be created, the chdir reports why.
     let _ = root.make_dir(&spec.process.cwd);
 
-    sys::usual_umask();
-    hooks::run(&spec.hooks, dir, &point)?;
-    sys::clear_umask();
+    if !spec.hooks.is_empty() {
+        sys::usual_umask();
+        run_hooks(&user()?)?;
+        sys::clear_umask();
+    }
 
     let mut empty_dir = None;
     spec.masked_paths.iter().try_for_each(|path| root.mask(path, &null, &mut empty_dir))?;
