@@ -20,12 +20,13 @@ use knarr_pod_api_core::storage::{LOCAL_VOLUME_UNUSED, PROVISIONED_BY};
 use knarr_views_core::{Object, PersistentVolume, PersistentVolumeClaim};
 
 use crate::api::{Api, get, list};
-use crate::kinds::{CLAIMS, SNAPSHOTS, VOLUMES};
+use crate::kinds::{CLAIMS, VOLUMES};
 use crate::marker::Marker;
 use crate::merge::unset;
 use crate::plan::{Action, Options, Origin, Plan, about};
 use crate::planner::{Mode, is_alive};
 use crate::prepare::{Part, UndoError, complete};
+use crate::snapshot;
 
 /// A PersistentVolume's annotation, `VOLUME@REVISION`: the data that a restore has put into it.
 const RESTORED_VOLUME: &str = "local-path.knarr.io/restored-from";
@@ -187,10 +188,8 @@ impl<A: Api> FromBackup<A> {
         }
 
         let mut data = Data::default();
-        let snapshots = contents.extract_if(.., |object| {
-            let source = &self.backup.objects[object]["spec"]["source"];
-            object.resource() == SNAPSHOTS && source["persistentVolumeClaimName"].is_string()
-        });
+        let snapshots =
+            contents.extract_if(.., |it| snapshot::is_of_claim(it, &self.backup.objects[it]));
         data.notes.extend(snapshots.map(|object| about(&object, NO_SNAPSHOT_DATA)));
 
         let live_volumes = list(&mut self.api, VOLUMES_PATH.into()).await?;

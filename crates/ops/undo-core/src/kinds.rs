@@ -6,6 +6,7 @@ use knarr_pod_api_core::kept_volumes::prepare_claim;
 use knarr_views_core::{Job, Object, Pod, ReplicaSet, Secret, Service, ServiceType};
 
 use crate::merge::{assign, unset};
+use crate::snapshot;
 
 pub(crate) const CLAIMS: &str = "persistentvolumeclaims";
 pub(crate) const DEFINITIONS: &str = "customresourcedefinitions.apiextensions.k8s.io";
@@ -137,6 +138,7 @@ fn assigned_fields(object: &ObjectRef, then: &Value, now: &Value) -> &'static [&
         // An earlier reference would release the volume, and so delete its data.
         VOLUMES => &["/spec/claimRef"],
         "pods" => &["/spec/nodeName", "/spec/ephemeralContainers"],
+        SNAPSHOTS if snapshot::is_of_claim(object, then) => &["/spec/source"],
         "services" if has_address(then) && has_address(now) => {
             &["/spec/clusterIP", "/spec/clusterIPs"]
         }

@@ -44,6 +44,7 @@ mod preview;
 mod selection;
 mod service;
 mod side_effects;
+mod snapshot;
 mod stale_pods;
 mod task;
 mod versions;

@@ -19,6 +19,7 @@ use crate::mounts::Mount;
 use crate::order::Stage;
 use crate::ownership::owners_of;
 use crate::prepare::UndoError;
+use crate::snapshot;
 use crate::versions::Versions;
 
 /// Bounds the walk along owner references, which may form a cycle.
@@ -288,6 +289,10 @@ impl Plan {
             let written = Object(then).metadata().resource_version().parse().unwrap_or(0);
             let is_older = Marker::of(live).is_some_and(|marker| marker.revision < written);
             return Err(if is_older { CLAIM_RESTORED } else { CLAIM_REPLACED });
+        }
+
+        if snapshot::is_of_claim(object, then) {
+            return Err(snapshot::REPLACED);
         }
 
         // An equal Namespace may still be another tenant's.

@@ -12,13 +12,10 @@ use knarr_history_core::{
 use knarr_json_core::Value;
 use knarr_pod_api_core::kept_volumes::is_kept;
 use knarr_pod_api_core::local_volumes::is_local_path;
-use knarr_pod_api_core::volume_snapshots::SCHEDULED_VOLUME;
 use knarr_views_core::{Object, OwnerReference, PersistentVolume, PersistentVolumePhase};
 
 use crate::finished::is_finished;
-use crate::kinds::{
-    self, CLAIMS, DEFINITIONS, KEPT_VOLUMES, SNAPSHOT_CONTENTS, SNAPSHOTS, VOLUMES,
-};
+use crate::kinds::{self, CLAIMS, DEFINITIONS, KEPT_VOLUMES, SNAPSHOT_CONTENTS, VOLUMES};
 use crate::list_keys::ListKeys;
 use crate::managers::is_managed_by_undo;
 use crate::marker::Marker;
@@ -30,14 +27,12 @@ use crate::prepare::UndoError;
 use crate::versions::Versions;
 use crate::volume::{self, is_deleted_on_release};
 use crate::workload::Workload;
-use crate::{held_rollout, side_effects};
+use crate::{held_rollout, side_effects, snapshot};
 
 const KEPT_FOR_DATA: &str = "it is newer, but stays because it may hold data";
 pub(crate) const WITH_ITS_CLAIM: &str = "it keeps its data, and comes back only with its claim; if \
     that still exists, scale its workload to 0, delete the claim, and undo that deletion";
 const IMMUTABLE: &str = "it is immutable now; delete it, and undo with --at and an earlier moment";
-const NEW_SNAPSHOT: &str = "a deleted snapshot cannot come back by an undo; `knarr volumes list` \
-    shows those that are kept since their namespace's deletion";
 const HELM_RECORD: &str = "Helm's record is kept with the newer ones; --prune reverts them";
 
 /// What is taken back.
@@ -394,15 +389,10 @@ impl<'a> Planner<'a> {
 /// The decision for a deleted object that stands for a copy of data, which it cannot get back.
 fn decide_copy(object: &ObjectRef, then: &Value) -> Option<Decision> {
     let source = &then["spec"]["source"];
-    let is_scheduled = Object(then).metadata().label(SCHEDULED_VOLUME).is_some();
 
     Some(match object.resource().as_str() {
         KEPT_VOLUMES => Decision::Fail("it comes back only with its claim, unless it was purged"),
-        SNAPSHOTS if is_scheduled => Decision::Skip(NEW_SNAPSHOT),
-        SNAPSHOTS if source["persistentVolumeClaimName"].is_string() => {
-            Decision::Fail(NEW_SNAPSHOT)
-        }
-        SNAPSHOT_CONTENTS if source["volumeHandle"].is_string() => Decision::Fail(NEW_SNAPSHOT),
+        SNAPSHOT_CONTENTS if source["volumeHandle"].is_string() => Decision::Fail(snapshot::LOST),
         _ => return None,
     })
 }

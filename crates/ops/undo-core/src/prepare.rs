@@ -19,7 +19,7 @@ use crate::marker::Marker;
 use crate::owned_claims::OwnedClaims;
 use crate::plan::{Options, Origin, Plan, Step, about};
 use crate::planner::{self, Mode, WITH_ITS_CLAIM};
-use crate::{earlier_deletions, finished, mounts, side_effects, versions, volume};
+use crate::{earlier_deletions, finished, mounts, side_effects, snapshot, versions, volume};
 
 const UNFINISHED: &str = "its last edit is an unfinished undo; resume that with the command that \
     it printed, or choose an edit from `knarr history`";
@@ -134,6 +134,7 @@ pub(crate) async fn complete(
         }
     }
 
+    snapshot::plan(api, &mut plan).await?;
     volume::keep_expanded_sizes(api, &mut plan).await?;
     drop_harmful_steps(api, &mut plan).await?;
     versions::plan(api, &mut plan).await?;

@@ -18,7 +18,7 @@ use crate::ownership::{OWNERS, Owners, ends_with_its_pod};
 use crate::plan::{Action, Plan, Step, about};
 use crate::service::{self, REQUESTED_ADDRESS};
 use crate::versions::{self, Versions};
-use crate::{held_rollout, mounts, namespace, side_effects, volume};
+use crate::{held_rollout, mounts, namespace, side_effects, snapshot, volume};
 
 const CLAIM_IN_USE: &str =
     "it is still terminating; if a Pod uses it, scale its workload to 0 and undo again";
@@ -131,6 +131,8 @@ impl<'a> Task<'a> {
         let mut binding = Ok(());
         if volume::needs_volume(step) && !PersistentVolumeClaim(&live).is_bound() {
             binding = volume::bind(api, step, &live).await;
+        } else if snapshot::needs_content(step) {
+            binding = snapshot::bind(api, step, &live).await;
         }
 
         let mut finished = live.clone();

@@ -11,3 +11,4 @@ mod edits;
 mod server;
 mod side_effects;
 mod simulation;
+mod snapshots;

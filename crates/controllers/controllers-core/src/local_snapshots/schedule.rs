@@ -156,7 +156,9 @@ impl<'a> Series<'a> {
             snapshot.object.meta.labels.get(SCHEDULED_VOLUME).is_some_and(|name| name == volume)
         };
         let mut own: Vec<_> = all.iter().filter(is_own).collect();
-        own.sort_by_key(|snapshot| Reverse(snapshot.object.meta.creation_timestamp));
+        // An undo recreates several in one second, in the order of their names.
+        let age = |it: &CachedObject| (it.meta.creation_timestamp, it.key.name.clone());
+        own.sort_by_cached_key(|snapshot| Reverse(age(snapshot.object)));
 
         let newest = own.first().and_then(|snapshot| snapshot.object.meta.creation_timestamp);
         let mut series =
