@@ -1,6 +1,7 @@
 //! The directories on this node that back local-path PersistentVolumes.
 //! `knarr_controllers_core::local_path_provisioner` decides which exist and which are deleted.
 
+mod claim_records;
 mod copies;
 mod directories;
 mod export;

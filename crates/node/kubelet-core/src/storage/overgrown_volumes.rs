@@ -43,10 +43,10 @@ pub struct Claim {
 pub struct MeasuredVolume {
     /// The PersistentVolume's name.
     pub name: String,
-    /// `None` if it cannot be read now.
+    /// `None` if it is unknown. A node can read only the volumes of its Pods.
     pub claim: Option<Claim>,
-    /// The bytes that it holds.
-    pub used: i64,
+    /// The bytes that it holds; `None` if measuring them has failed.
+    pub used: Option<i64>,
 }
 
 /// A disk with local volumes.
@@ -106,6 +106,9 @@ impl Overgrowth {
             let mut total = 0_i64;
             for volume in volumes {
                 let found = Overgrown::of(&volume, earlier.get(&volume.name));
+                if found.is_none() && volume.used.is_none() {
+                    total = UNKNOWN;
+                }
                 if let Some(found) = found.filter(|it| it.excess() > SLACK.max(kept / KEPT_FACTOR))
                 {
                     total = total.saturating_add(found.excess());
@@ -157,10 +160,10 @@ impl Overgrowth {
 }
 
 impl Overgrown {
-    /// `None` if its claim is unknown. A node can read only the volumes of its Pods.
+    /// `None` if its claim or its size is unknown.
     fn of(volume: &MeasuredVolume, earlier: Option<&Self>) -> Option<Self> {
-        let claim = volume.claim.as_ref().or(earlier.map(|it| &it.claim))?.clone();
-        let used = volume.used;
+        let claim = volume.claim.clone()?;
+        let used = volume.used.or(earlier.map(|it| it.used))?;
 
         let least = earlier.map(|it| it.least.map_or(used, |least| least.min(used)));
         let has_grown = least.is_some_and(|least| used - least > SLACK);
@@ -204,7 +207,7 @@ mod tests {
     /// A survey that finds the volume `pv` of the claim `data`, which requests 10Mi.
     fn survey(state: &mut Overgrowth, used: i64, kept: i64) {
         let claim = Some(Claim { name: "data".into(), size: 10 * MI });
-        let volumes = [MeasuredVolume { name: "pv".into(), claim, used: used * MI }].into();
+        let volumes = [MeasuredVolume { name: "pv".into(), claim, used: Some(used * MI) }].into();
         state.update([(DEVICE, Disk::Low { volumes, kept: kept * MI })].into());
     }
 
@@ -248,12 +251,20 @@ mod tests {
     }
 
     #[test]
-    fn volume_whose_claim_cannot_be_read_stays_overgrown() {
-        let mut state = Overgrowth::default();
-        survey(&mut state, 50, 0);
-        let volumes = [MeasuredVolume { name: "pv".into(), claim: None, used: 50 * MI }].into();
-        state.update([(DEVICE, Disk::Low { volumes, kept: 0 })].into());
+    fn failed_measurement_frees_no_writer_and_costs_nobody_else() {
+        let fail = |state: &mut Overgrowth| {
+            let claim = Some(Claim { name: "data".into(), size: 10 * MI });
+            let volumes = [MeasuredVolume { name: "pv".into(), claim, used: None }].into();
+            state.update([(DEVICE, Disk::Low { volumes, kept: 0 })].into());
+        };
 
+        let mut state = Overgrowth::default();
+        fail(&mut state);
+        assert_eq!(state.excess, Some([(DEVICE, UNKNOWN)].into()));
+        assert!(!is_stopped(&state, &pod(|_| {})));
+
+        survey(&mut state, 50, 0);
+        fail(&mut state);
         assert!(is_stopped(&state, &pod(|_| {})));
     }
 

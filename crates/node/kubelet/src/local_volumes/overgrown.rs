@@ -23,6 +23,7 @@ use knarr_views_core::PersistentVolume;
 use tokio::sync::mpsc;
 use tracing::{debug, warn};
 
+use super::claim_records::ClaimRecords;
 use super::{VOLUMES, dirs};
 use crate::agent::{Node, blocking};
 use crate::machine::{self, FileSystem};
@@ -60,6 +61,7 @@ pub(crate) fn note_mounts(node: &Node, contents: &[(String, Content)]) {
 /// Surveys the disks for as long as the node runs. That is no part of the eviction manager's loop,
 /// where a walk of large volumes would delay the evictions for memory.
 pub(crate) async fn stop_overgrowth(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
+    let mut claims = ClaimRecords::load(&node.config.state_dir);
     loop {
         let mut disks = volume_disks(&node).await;
         if disks.values().any(|disk| disk.is_low) {
@@ -73,6 +75,12 @@ pub(crate) async fn stop_overgrowth(node: Arc<Node>, pods: mpsc::Sender<PodsRequ
         for (device, disk) in disks {
             survey.insert(device, measure(&node, disk).await);
         }
+        (claims, survey) = blocking(move || {
+            claims.complete(&mut survey);
+            (claims, survey)
+        })
+        .await;
+
         let is_low = survey.values().any(|disk| matches!(disk, Disk::Low { .. }));
         lock(&node.overgrowth).update(survey);
 
@@ -126,13 +134,11 @@ async fn measure(node: &Node, disk: VolumeDisk) -> Disk {
     let mut volumes = Vec::new();
     for name in disk.names {
         let path = dirs(&node.config).path(&name);
-        match blocking(move || disk_usage(&path)).await {
-            Ok(usage) => {
-                let claim = claim_of(node, &name).await;
-                volumes.push(MeasuredVolume { name, claim, used: usage.bytes });
-            }
-            Err(error) => warn!(name, %error, "failed to measure a volume"),
-        }
+        let usage = blocking(move || disk_usage(&path)).await;
+        let usage = usage.inspect_err(|error| warn!(name, %error, "failed to measure a volume"));
+
+        let claim = claim_of(node, &name).await;
+        volumes.push(MeasuredVolume { name, claim, used: usage.ok().map(|it| it.bytes) });
     }
     Disk::Low { volumes, kept }
 }
