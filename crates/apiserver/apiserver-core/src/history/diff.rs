@@ -35,6 +35,13 @@ impl Versions {
     fn are_trimmed(&self) -> bool {
         [&self.then, &self.last, &self.now].into_iter().flatten().any(KeyValue::is_trimmed)
     }
+
+    /// The version that gives its UID and owners at the past revision. A later one stands in for a
+    /// trimmed one, so that the object is reported as withheld instead of being left out.
+    fn for_ownership(&self) -> Option<&KeyValue> {
+        let then = self.then.as_ref()?;
+        [then].into_iter().chain(&self.last).chain(&self.now).find(|kv| !kv.is_trimmed())
+    }
 }
 
 type VersionsByKey = BTreeMap<Bytes, Versions>;
@@ -174,7 +181,7 @@ fn deleted_with(
             pending.push(key);
         }
 
-        let Some(then) = &stored.then else { continue };
+        let Some(then) = stored.for_ownership() else { continue };
         for owner in elements(&metadata(then, "ownerReferences")) {
             dependents.entry(text(owner, "/uid").into()).or_default().push(key);
         }
@@ -183,7 +190,7 @@ fn deleted_with(
     let mut related = BTreeSet::new();
     while let Some(key) = pending.pop() {
         related.insert(key.clone());
-        if let Some(then) = versions.get(key).and_then(|stored| stored.then.as_ref())
+        if let Some(then) = versions.get(key).and_then(Versions::for_ownership)
             && let Some(uid) = metadata(then, "uid").as_str()
         {
             pending.extend(dependents.remove(uid).unwrap_or_default());
@@ -256,4 +263,37 @@ fn owners(ctx: &Context, object: &Value, namespace: &str) -> BTreeMap<String, Ob
         owners.insert(text(reference, "/uid").into(), owner);
     }
     owners
+}
+
+#[cfg(test)]
+mod tests {
+    use knarr_mvcc_core::LeaseId;
+
+    use super::*;
+
+    #[test]
+    fn dependent_whose_earlier_version_was_trimmed_is_not_left_out() {
+        let version = |version, value: &'static str| {
+            Some(KeyValue {
+                key: Bytes::new(),
+                value: value.into(),
+                create_revision: Revision(1),
+                mod_revision: Revision(1),
+                version,
+                lease: LeaseId::default(),
+            })
+        };
+        let owner =
+            Versions { then: version(1, r#"{"metadata":{"uid":"u"}}"#), ..Versions::default() };
+        let dependent = Versions {
+            then: version(0, ""),
+            last: version(2, r#"{"metadata":{"ownerReferences":[{"uid":"u"}]}}"#),
+            ..Versions::default()
+        };
+
+        let [target, other] =
+            ["/registry/secrets/a/owner", "/registry/secrets/a/b"].map(Bytes::from);
+        let versions = VersionsByKey::from([(target.clone(), owner), (other.clone(), dependent)]);
+        assert!(deleted_with(&versions, &target, KeyParts::of(&target).unwrap()).contains(&other));
+    }
 }
