@@ -96,6 +96,13 @@ fn pods_and_services_do_not_take_the_port_of_a_host_process() {
             "service/web",
             &format!("jsonpath={{.status.loadBalancer.ingress[0].ip}}={NODE}"),
         );
+
+        // A process that starts later takes nothing, and both holders report it.
+        let _later = TcpListener::bind(("0.0.0.0", 2390)).unwrap();
+        for holder in ["Pod", "Service"] {
+            let message = format!("reach this {holder} instead");
+            eventually(PATIENCE, holder, || machine.kubectl("get events").contains(&message));
+        }
     });
 }
 

@@ -353,16 +353,28 @@ fn gateway_port_on_the_nodes_needs_a_grant() {
     assert_allowed(patch(&mut cluster, TENANT, &path, &label("a", None)));
 }
 
-#[test]
-fn administrator_is_warned_of_a_host_port_of_the_gateway() {
+fn host_port_pod(port: u16) -> Value {
     let mut pod = plain_pod();
-    pod["spec"]["containers"][0]["ports"] = json!([{"containerPort": 8080, "hostPort": 80}]);
-    let mut sent = ScriptRequest::new(Method::Post, PODS);
-    sent.body = pod.to_string();
+    pod["spec"]["containers"][0]["ports"] = json!([{"containerPort": 8080, "hostPort": port}]);
+    pod
+}
 
-    let response = migrated_cluster().respond(&sent);
-    assert_eq!(response.code, 201);
-    assert!(response.warnings[0].starts_with("hostPort 80 is the gateway's"));
+#[test]
+fn host_port_of_the_gateway_needs_a_grant_from_administrators_too() {
+    let mut cluster = migrated_cluster();
+    let key = "network.knarr.io/allowed-gateway-ports";
+    for (path, object) in [(PODS, host_port_pod(80)), (DEPLOYMENTS, workload(host_port_pod(80)))] {
+        let message = try_create(&mut cluster, ADMIN, path, &object).unwrap_err();
+        assert!(message.ends_with(&format!("namespace default {key}='80'")), "{message}");
+    }
+    assert_allowed(try_create(&mut cluster, ADMIN, PODS, &host_port_pod(8080)));
+
+    assert_allowed(patch(&mut cluster, ADMIN, NAMESPACE, &annotation(key, "80")));
+    assert_allowed(create(&mut cluster, ADMIN, PODS, &host_port_pod(80)));
+
+    // A Pod keeps the port that it has.
+    assert_allowed(patch(&mut cluster, ADMIN, NAMESPACE, &annotation(key, "")));
+    assert_allowed(patch(&mut cluster, ADMIN, &format!("{PODS}/p"), &label("a", Some("b"))));
 }
 
 #[test]
@@ -447,6 +459,16 @@ fn migration_records_what_existing_objects_need() {
     let mut migrated = objects;
     migrated[0].2 = annotation("knarr.io/migrations", "record-host-access");
     assert_eq!(migrate(&config(), &migrated), json!({}));
+}
+
+#[test]
+fn migration_records_a_host_port_of_the_gateway_in_kube_system_too() {
+    let objects = [
+        ("namespaces", "kube-system", json!({})),
+        ("daemonsets", "kube-system", workload(host_port_pod(443))),
+    ];
+    let grant = annotation("network.knarr.io/allowed-gateway-ports", "443");
+    assert_eq!(migrate(&config(), &objects), json!({"kube-system": grant}));
 }
 
 #[test]

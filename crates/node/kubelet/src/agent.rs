@@ -623,6 +623,7 @@ fn serve_pods(
     stop.map(|stop| tasks.spawn(node_shutdown::stop_on_request(node.clone(), pods.clone(), stop)));
     tasks.spawn(eviction::run(node.clone(), pods.clone()));
     tasks.spawn(crate::local_volumes::stop_overgrowth(node.clone(), pods.clone()));
+    tasks.spawn(crate::host_ports::report_later_listeners(node.clone(), pods.clone()));
     tasks.spawn(pod_resources::serve(node.clone(), pods.clone()));
     tasks.spawn(node_shutdown::run(node.clone(), pods.clone()));
     tasks.spawn(cgroups::enforce(node.clone(), pods.clone()));

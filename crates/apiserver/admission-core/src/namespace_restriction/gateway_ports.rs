@@ -7,10 +7,16 @@ use alloc::string::{String, ToString};
 
 use knarr_apiserver_context_core::add_on::AddOn;
 use knarr_apiserver_context_core::config::Config;
+use knarr_apiserver_context_core::{Attributes, Context};
 use knarr_json_core::Value;
 use knarr_network_api_core::ip_pool::IpPool;
 use knarr_views_core::{Namespace, Pod, Service, ServiceType};
 use serde::Deserialize;
+
+use super::grants::GATEWAY_PORTS;
+use super::pods::pod_of;
+use super::{is_enforced, namespace};
+use crate::service_account::MIRROR;
 
 /// The gateway's ports among those that the built-in load balancer serves for a Service.
 pub(super) fn of_service(config: &Config, service: &Value) -> BTreeSet<String> {
@@ -37,16 +43,39 @@ pub(super) fn is_assigned_by(pool: &Value, service: &Value, namespace: &Value) -
     })
 }
 
-/// The warning about a Pod that forwards one of the gateway's ports. With `hostNetwork`, the
-/// gateway fails to bind the port, and reports that itself.
-pub(super) fn warning(config: &Config, pod: Pod<'_>) -> Option<String> {
+/// The gateway's ports among those that are forwarded to a Pod. With `hostNetwork`, the gateway
+/// fails to bind the port, and reports that itself.
+pub(super) fn of_pod(config: &Config, pod: Pod<'_>) -> BTreeSet<String> {
     let containers = pod.spec().containers().filter(|_| !pod.spec().host_network());
-    let mut ports = containers.flat_map(|container| container.ports());
-    let port = ports.find(|it| is_of_gateway(config, it.json(), it.host_port()))?.host_port();
+    let ports = containers.flat_map(|container| container.ports());
+    let ports = ports.filter(|it| is_of_gateway(config, it.json(), it.host_port()));
+    ports.map(|it| it.host_port().to_string()).collect()
+}
+
+/// Why a write may not add such a `hostPort`. That holds for administrators too, since a chart's
+/// default would otherwise get the traffic of everybody's later Ingresses.
+pub(super) fn refusal(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Option<String> {
+    let ports_of = |object: &Value| {
+        let pod = pod_of(attributes.resource, object);
+        pod.map(|pod| of_pod(&ctx.config, pod)).unwrap_or_default()
+    };
+    let ports = ports_of(object);
+    // A static Pod runs without its mirror too.
+    let is_mirror = || Pod(object).metadata().annotation(MIRROR).is_some();
+    if ports.is_empty() || !attributes.subresource.is_empty() || is_mirror() || !is_enforced(ctx) {
+        return None;
+    }
+
+    let added = &ports - &attributes.old.map(ports_of).unwrap_or_default();
+    let violation = GATEWAY_PORTS.violation(&namespace(ctx, attributes.namespace), added)?;
     Some(format!(
-        "hostPort {port} is the gateway's: the Pod does not start while the gateway listens there, \
-         and takes the traffic of later Ingresses; for another ingress controller, start knarr \
-         with --disable gateway"
+        "a hostPort is {}, so the Pod would get the traffic of all Ingresses: use another port, \
+         start knarr with --disable gateway, or allow it with: {}",
+        violation.detail, violation.command?
     ))
 }
 

@@ -45,7 +45,7 @@ const WILDCARD_HOSTS: Grant = Grant {
     noun: "wildcard host",
     covers: |entry, host| entry.starts_with("*.") && host.ends_with(&entry[1..]),
 };
-const GATEWAY_PORTS: Grant = Grant {
+pub(super) const GATEWAY_PORTS: Grant = Grant {
     annotation: "network.knarr.io/allowed-gateway-ports",
     noun: "the gateway's port on the nodes",
     covers: |entry, port| entry == port,

@@ -13,8 +13,8 @@ use knarr_network_api_core::ip_pool::IP_POOLS;
 use knarr_views_core::{Namespace, Object};
 
 use super::SYSTEM;
-use super::gateway_ports::is_assigned_by;
-use super::grants::{self, GRANTS, Grant, PRIORITY_CLASSES};
+use super::gateway_ports::{self, is_assigned_by};
+use super::grants::{self, GATEWAY_PORTS, GRANTS, Grant, PRIORITY_CLASSES};
 use super::namespaces::{ENFORCE, explicit_level};
 use super::pods::{needs_host_access, pod_of, system_priority_class};
 
@@ -73,9 +73,9 @@ pub fn record_host_access(
     lists: &[(Resource, Vec<Value>)],
 ) -> Vec<(String, Value)> {
     let of = |wanted| lists.iter().filter(move |(it, _)| *it == wanted).flat_map(|(_, list)| list);
-    let mut namespaces: BTreeMap<&str, &Value> =
+    let namespaces: BTreeMap<&str, &Value> =
         of(NAMESPACES).map(|it| (Namespace(it).metadata().name(), it)).collect();
-    if namespaces.remove(SYSTEM).is_some_and(is_migrated) {
+    if namespaces.get(SYSTEM).copied().is_some_and(is_migrated) {
         return Vec::new();
     }
 
@@ -90,8 +90,15 @@ pub fn record_host_access(
                 |service: &Value| of(IP_POOLS).any(|pool| is_assigned_by(pool, service, namespace));
 
             let usage = usages.entry(name).or_default();
+            let pod = pod_of(resource, object);
+            usage.add_values(pod.map(|pod| (GATEWAY_PORTS, gateway_ports::of_pod(config, pod))));
+            // No author is restricted there.
+            if name == SYSTEM {
+                continue;
+            }
+
             usage.add_values(grants::requested(config, resource, object, &has_pool));
-            if let Some(pod) = pod_of(resource, object) {
+            if let Some(pod) = pod {
                 usage.has_host_access |= needs_host_access(config, name, pod);
                 let class = system_priority_class(pod);
                 usage.add_values(class.map(|class| (PRIORITY_CLASSES, [class.into()].into())));

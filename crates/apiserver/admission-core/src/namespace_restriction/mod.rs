@@ -90,10 +90,11 @@ pub(crate) fn validate(
         }
     };
 
-    if violations.is_empty() || !is_restricted(ctx, attributes) {
-        return Ok(());
-    }
-    Err(attributes.forbidden(object, &refusal(&attributes.user.name, &violations)))
+    let message = match !violations.is_empty() && is_restricted(ctx, attributes) {
+        true => Some(refusal(&attributes.user.name, &violations)),
+        false => gateway_ports::refusal(ctx, attributes, object),
+    };
+    message.map_or(Ok(()), |message| Err(attributes.forbidden(object, &message)))
 }
 
 /// Whether the rule is in force and applies to the request's author.

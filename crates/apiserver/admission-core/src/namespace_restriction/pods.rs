@@ -16,7 +16,7 @@ use knarr_views_core::Pod;
 
 use super::grants::PRIORITY_CLASSES;
 use super::namespaces::{ENFORCE, explicit_level};
-use super::{Violation, gateway_ports, is_enforced, namespace};
+use super::{Violation, namespace};
 use crate::pod_security::{self, evaluate};
 
 pub(super) const BASELINE: LevelVersion =
@@ -41,11 +41,6 @@ pub(super) fn of_write(
     object: &Value,
 ) -> Vec<Violation> {
     let Some(pod) = written_pod(attributes, object) else { return Vec::new() };
-    if let Some(warning) = gateway_ports::warning(&ctx.config, pod)
-        && is_enforced(ctx)
-    {
-        attributes.warn(warning);
-    }
 
     let priority = system_priority_class(pod).and_then(|class| {
         PRIORITY_CLASSES.violation(&namespace(ctx, attributes.namespace), [class.into()].into())

@@ -17,6 +17,7 @@ use knarr_apiserver_context_core::object::{set, strings, text, tree};
 use knarr_json_core::{Value, json};
 
 use crate::ip_port_allocation::{AllocatedKey, Claims};
+use crate::service::host_listeners::HostListeners;
 use crate::service::{PROTOCOLS, families, intent};
 
 /// The managed-by label of the IPAddress objects for cluster IPs.
@@ -289,6 +290,7 @@ impl<'a> Pool<'a> {
         live: Option<&Value>,
     ) -> Result<Result<(), AllocationError>, Status> {
         let mut held = live.map(held_ports).unwrap_or_default();
+        let listeners = HostListeners::new(self.ctx);
         if intent::needs_node_ports(service) {
             let is_automatic = intent::allocates(service);
             let ports = service["spec"]["ports"].as_array().cloned().unwrap_or_default();
@@ -298,11 +300,13 @@ impl<'a> Pool<'a> {
                 let number = match (requested, twin(service, index)) {
                     (0, _) if !is_automatic => continue,
                     (0, Some(twin)) => twin,
-                    (0, None) => self.take_any_port(&mut held)?,
+                    (0, None) => self.take_any_port(&held, &listeners)?,
                     (requested, _) => u16::try_from(requested).unwrap_or_default(),
                 };
 
-                if let Err(error) = self.take_port(number, &mut held) {
+                // A Service keeps its port when a process starts later.
+                let checked = if held.contains(&number) { Ok(()) } else { listeners.check(number) };
+                if let Err(error) = self.take_port(number, &mut held).and(checked) {
                     let field = format!("spec.ports[{index}].nodePort");
                     return Ok(Err([Cause::invalid(field, &number.into(), &error)].into()));
                 }
@@ -313,7 +317,7 @@ impl<'a> Pool<'a> {
         if intent::needs_health_port(service) {
             let requested = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or_default();
             let number = match requested {
-                0 => self.take_any_port(&mut held)?,
+                0 => self.take_any_port(&held, &listeners)?,
                 requested => u16::try_from(requested).unwrap_or_default(),
             };
 
@@ -361,7 +365,11 @@ impl<'a> Pool<'a> {
     }
 
     /// Finds a free port; the caller allocates it.
-    fn take_any_port(&self, held: &mut BTreeSet<u16>) -> Result<u16, Status> {
+    fn take_any_port(
+        &self,
+        held: &BTreeSet<u16>,
+        listeners: &HostListeners<'_>,
+    ) -> Result<u16, Status> {
         let range = &self.ctx.config.node_ports;
         let start = u128::from(*range.start());
         let size = range.len() as u128;
@@ -369,6 +377,7 @@ impl<'a> Pool<'a> {
         let ports = places.filter_map(|at| u16::try_from(start + at).ok());
         let reserved = reserved_ports(self.ctx);
         let ports = ports.filter(|port| !PROTOCOLS.iter().any(|it| reserved.contains(it, *port)));
+        let ports = ports.filter(|port| listeners.check(*port).is_ok());
         let mut free = ports.filter(|port| !held.contains(port) && !self.is_port_allocated(*port));
         let why = "failed to allocate a nodePort: range is full";
         free.next().ok_or_else(|| Status::internal(why))

@@ -15,6 +15,7 @@ use crate::part::Part;
 
 mod allocation;
 mod families;
+mod host_listeners;
 mod intent;
 
 pub(crate) use allocation::{allocate, port_claims, release, release_ports_of};
