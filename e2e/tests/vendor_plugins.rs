@@ -69,7 +69,9 @@ fn grpc_go_clients_and_cdi_annotations_are_supported() {
 const GPUS: &str = "
 cdiVersion: 0.5.0
 kind: nvidia.com/gpu
-containerEdits: {env: [NVIDIA_VISIBLE_DEVICES=void]}
+containerEdits:
+  env: [NVIDIA_VISIBLE_DEVICES=void]
+  hooks: [{hookName: createRuntime, path: /bin/true, args: [hook, apply-cuda-memory-limits]}]
 devices:
 - {name: nvidia, containerEdits: {deviceNodes: [{path: /dev/nvidia0, hostPath: /dev/zero}]}}
 - name: all

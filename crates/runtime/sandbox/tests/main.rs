@@ -6,6 +6,7 @@ mod apparmor;
 mod containers;
 mod deaths;
 mod guest;
+mod hooks;
 mod hostile;
 mod injected_deaths;
 mod netns;

@@ -178,6 +178,7 @@ fn check_exit_is_readable(folder: &ContainerDir) -> io::Result<()> {
 mod tests {
     use knarr_cri_core::{ContainerConfig, PodSandboxConfig};
     use knarr_images_core::image::ImageConfig;
+    use knarr_sandbox_core::cdi::{self, ContainerEdits};
     use knarr_sandbox_core::spec::{MountKind, Rootfs};
     use rustix::event::{PollFd, PollFlags, poll};
 
@@ -187,6 +188,10 @@ mod tests {
 
     /// The `container.json` that a shim of some version gets for an image with a volume.
     fn written_for(version: u32) -> knarr_json_core::Value {
+        create_with(version, ContainerEdits::default()).unwrap()
+    }
+
+    fn create_with(version: u32, edits: ContainerEdits) -> Result<knarr_json_core::Value, Error> {
         let state_dir = tempfile::tempdir().unwrap();
         let dir = SandboxDir::new(state_dir.path(), "old");
         std::fs::create_dir_all(dir.0.join("containers")).unwrap();
@@ -227,13 +232,30 @@ mod tests {
             image: &image,
             rootfs: Rootfs::default(),
             image_volumes: BTreeMap::new(),
-            edits: Default::default(),
+            edits,
         };
 
-        let id = runtime.create_container(request).unwrap();
-        let record = state::read(&dir.container(&id).record()).unwrap();
+        let id = runtime.create_container(request);
+        let record = id.map(|id| state::read(&dir.container(&id).record()).unwrap());
         drop((runtime, shim.join().unwrap()));
         record
+    }
+
+    #[test]
+    fn shim_without_stages_gets_only_create_container_hooks() {
+        let hook = |stage: &str| {
+            let edits = knarr_json_core::json!({"hooks": [{"hookName": stage, "path": "/bin/x"}]});
+            let device = knarr_json_core::json!({"name": "0", "containerEdits": edits});
+            let file = knarr_json_core::json!({"kind": "a/b", "devices": [device]});
+            let spec: cdi::Spec = knarr_json_core::from_value(file).unwrap();
+            cdi::edits(&["a/b=0".to_owned()], &[vec![spec]]).unwrap()
+        };
+
+        let record = create_with(7, hook("createContainer")).unwrap();
+        assert_eq!(record["spec"]["hooks"][0]["path"], "/bin/x");
+        let error = create_with(7, hook("createRuntime")).unwrap_err().to_string();
+        assert!(error.contains("recreate the Pod"), "{error}");
+        create_with(VERSION, hook("createRuntime")).unwrap();
     }
 
     #[test]

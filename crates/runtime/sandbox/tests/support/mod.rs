@@ -12,6 +12,7 @@ use knarr_images_core::image::ImageConfig;
 use knarr_sandbox::{
     Config, CreateContainer, Error, Event, Events, Hierarchies, Runtime, Session, StreamOptions,
 };
+use knarr_sandbox_core::cdi::ContainerEdits;
 use knarr_sandbox_core::spec::{NetworkNs, Rootfs};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -157,6 +158,16 @@ impl Fixture {
         config: &ContainerConfig,
         volumes: &[&str],
     ) -> Result<String, Error> {
+        self.try_create_edited(sandbox, config, volumes, ContainerEdits::default())
+    }
+
+    pub(crate) fn try_create_edited(
+        &self,
+        sandbox: &str,
+        config: &ContainerConfig,
+        volumes: &[&str],
+        edits: ContainerEdits,
+    ) -> Result<String, Error> {
         let mut image = ImageConfig::default();
         image.config.env.push("PATH=/bin".into());
         image.config.volumes =
@@ -173,7 +184,7 @@ impl Fixture {
             image: &image,
             rootfs,
             image_volumes,
-            edits: Default::default(),
+            edits,
         };
         self.runtime().create_container(request)
     }
