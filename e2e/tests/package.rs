@@ -136,7 +136,9 @@ fn package_backs_up_before_an_upgrade_and_stops_no_backups_to_s3() {
     alone(|machine| {
         let root = empty_root(machine);
         fs::copy(machine.package(".tar.gz"), root.join("tmp/knarr.tar.gz")).unwrap();
-        let preinst = include_str!("../../scripts/packaging/preinst").replace("@FORMAT@", "99");
+        let preinst = include_str!("../../scripts/packaging/preinst")
+            .replace("@FORMAT@", "99")
+            .replace("@BACK_UP@", include_str!("../../scripts/packaging/back-up.sh"));
         fs::write(root.join("tmp/preinst"), preinst).unwrap();
         let _server = crate::backups::server(machine, "");
         let data = root.join("var/lib/knarr");
@@ -151,6 +153,9 @@ fn package_backs_up_before_an_upgrade_and_stops_no_backups_to_s3() {
             sh /tmp/preinst upgrade 2>&1 | grep 'Choose first'
             echo KNARR_BACKUP_UNENCRYPTED=true >/etc/default/knarr
             sh /tmp/preinst upgrade
+            /usr/bin/knarr restore --check /var/lib/knarr/backups/before-upgrade-*.knarr
+            rm -r /var/lib/knarr/backups
+            PREFIX=/usr knarr-*/install.sh
             /usr/bin/knarr restore --check /var/lib/knarr/backups/before-upgrade-*.knarr";
         assert!(inside(&root, script).success().contains("is intact"));
     });

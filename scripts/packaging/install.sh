@@ -52,32 +52,12 @@ has_kubectl() {
         (PATH=$PATH:/usr/local/bin:/usr/bin:/snap/bin && command -v kubectl >/dev/null)
 }
 
-# Backs up each control plane with the installed binary, which can restore it after a failed upgrade.
-back_up() { # BINARY
-    [ -x "$1" ] && [ -z "${INSTALL_KNARR_NO_BACKUP:-}" ] || return 0
-    for data in /var/lib/knarr /var/lib/knarr-*; do
-        # A witness has no state of its own, and a disposable cluster needs no backup.
-        [ -d "$data/store" ] && [ -e "$data/last-start.json" ] || continue
-        if grep -qs '"isDisposable": true' "$data/flags.json"; then continue; fi
-
-        partial=$data/backups/before-upgrade.partial
-        file=$data/backups/before-upgrade-$(date -u +%Y%m%dT%H%M%SZ).knarr
-        (umask 077 && mkdir -p "$data/backups")
-        rm -f "$partial"
-        if ! KNARR_VOLUMES_ONLY=false KNARR_NO_VOLUMES=true "$1" backup --data-dir "$data" "$partial" >/dev/null; then
-            echo "knarr: failed to back up $data; INSTALL_KNARR_NO_BACKUP=1 upgrades without a backup" >&2
-            exit 1
-        fi
-        mv "$partial" "$file"
-        echo "knarr: backed up the control plane to $file"
-    done
-}
-
 install() {
     if [ -z "${DESTDIR:-}" ]; then
         "$here/knarr" version >/dev/null || fail "$here/knarr does not run on this machine"
         # Before anything is touched: no downgrade, and no minor version left out.
         each_cluster "$here/knarr" check upgrade
+        . "$here/back-up.sh"
         back_up "$to/bin/knarr"
         # A rollback of an earlier `knarr upgrade` would undo this installation too.
         rm -rf "$to/libexec/knarr/previous"

@@ -6,7 +6,7 @@ source "$(dirname "$0")/../package/fixture.sh"
 name=knarr-$2-linux-amd64
 mkdir -p "releases/v$2/$name"/{man,completions}
 cd "releases/v$2/$name"
-cp "$repository"/scripts/packaging/{install.sh,knarr.service} .
+cp "$repository"/scripts/packaging/{back-up.sh,install.sh,knarr.service} .
 cp -r "$repository"/examples/hardened .
 echo "# release $2" >>knarr.service
 echo "$2" | tee completions/{knarr.bash,_knarr,knarr.fish} "man/knarr-$2.1" LICENSE NOTICE \
