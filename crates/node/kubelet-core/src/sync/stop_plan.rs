@@ -55,9 +55,21 @@ impl StopPlan {
         annotations.insert(ANNOTATION.into(), text);
     }
 
-    /// The plan in a container's annotations; `None` if it has no readable one.
-    pub fn recorded(annotations: &BTreeMap<String, String>) -> Option<Self> {
-        serde_json::from_str(annotations.get(ANNOTATION)?).ok()
+    /// The plan in a container's annotations, or the default one if a release up to 0.5.0 has
+    /// started the container.
+    ///
+    /// # Errors
+    /// The annotation is not a plan.
+    pub fn recorded(annotations: &BTreeMap<String, String>) -> Result<Self, serde_json::Error> {
+        let recorded = annotations.get(ANNOTATION);
+        recorded.map_or_else(|| Ok(Self::default()), |text| serde_json::from_str(text))
+    }
+
+    /// The plan of a container that must stop although its own is unreadable: the most time that
+    /// any Pod gets.
+    pub fn longest() -> Self {
+        let seconds = reboot_periods().iter().map(|period| period.seconds).max();
+        Self { grace_seconds: seconds.expect("there are periods"), ..Self::default() }
     }
 }
 
@@ -97,6 +109,15 @@ mod tests {
 
         let pre_stop = Some(Check::Exec(vec!["sync".into()]));
         let expected = StopPlan { stage: 1, grace_seconds: 60, pre_stop };
-        assert_eq!(StopPlan::recorded(&annotations), Some(expected));
+        assert_eq!(StopPlan::recorded(&annotations).unwrap(), expected);
+    }
+
+    #[test]
+    fn only_an_absent_plan_becomes_the_default() {
+        assert_eq!(StopPlan::recorded(&BTreeMap::new()).unwrap(), StopPlan::default());
+
+        let annotations = BTreeMap::from([("io.knarr.stop".into(), "{}".into())]);
+        assert!(StopPlan::recorded(&annotations).is_err());
+        assert_eq!(StopPlan::longest().grace_seconds, 900);
     }
 }

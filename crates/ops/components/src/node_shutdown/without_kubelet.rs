@@ -23,7 +23,9 @@ const MIN_GRACE: Duration = Duration::from_secs(2);
 /// The runtimes whose containers are stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Runtimes {
+    /// For a shutdown, which no error can prevent.
     Embedded,
+    /// For a command.
     All,
 }
 
@@ -44,8 +46,8 @@ struct Container {
 /// Stops the containers of a node and its child nodes, stage by stage. Their records stay.
 ///
 /// # Errors
-/// An external runtime does not answer, or a container's exit is not confirmed. In the second case,
-/// the other containers have stopped.
+/// An external runtime does not answer, a command finds an unreadable plan, or a container's exit
+/// is not confirmed. Only in the last case have the other containers stopped.
 pub async fn stop_containers(first: &NodePaths, runtimes: Runtimes) -> Result<(), Fatal> {
     let children = first.child_nodes();
     let nodes = Vec::from_iter([first].into_iter().chain(children.values()));
@@ -54,7 +56,6 @@ pub async fn stop_containers(first: &NodePaths, runtimes: Runtimes) -> Result<()
     for node in &nodes {
         let is_reachable = node.state == first.state && !is_rootless();
         for (handle, plan) in running(node, runtimes).await? {
-            let plan = plan.unwrap_or_default();
             stages.entry(plan.stage).or_default().push(Container { handle, plan, is_reachable });
         }
     }
@@ -69,13 +70,10 @@ pub async fn stop_containers(first: &NodePaths, runtimes: Runtimes) -> Result<()
     results.into_iter().collect()
 }
 
-async fn running(
-    node: &NodePaths,
-    runtimes: Runtimes,
-) -> Result<Vec<(Handle, Option<StopPlan>)>, Fatal> {
+async fn running(node: &NodePaths, runtimes: Runtimes) -> Result<Vec<(Handle, StopPlan)>, Fatal> {
     let mut found = Vec::new();
     for container in LiveContainer::list(&node.state.join("runtime")) {
-        let plan = StopPlan::recorded(container.annotations());
+        let plan = plan_of(container.id(), container.annotations(), runtimes)?;
         found.push((Handle::Embedded(Arc::new(container)), plan));
     }
 
@@ -88,12 +86,28 @@ async fn running(
             let filter =
                 ContainerFilter { pod_sandbox_id: sandbox.id, state, ..Default::default() };
             for container in runtime.list_containers(&filter).await? {
-                let plan = StopPlan::recorded(&container.annotations);
+                let plan = plan_of(&container.id, &container.annotations, runtimes)?;
                 found.push((Handle::External(runtime.clone(), container.id), plan));
             }
         }
     }
     Ok(found)
+}
+
+fn plan_of(
+    id: &str,
+    annotations: &BTreeMap<String, String>,
+    runtimes: Runtimes,
+) -> Result<StopPlan, Fatal> {
+    StopPlan::recorded(annotations).or_else(|error| {
+        let cause = format!("failed to read the preStop hook and grace period of container {id}");
+        if runtimes == Runtimes::All {
+            return Err(Fatal(format!("{cause}: {error}; start knarr, and run this again")));
+        }
+
+        warn!(%error, "{cause}; stopping it with the longest grace period");
+        Ok(StopPlan::longest())
+    })
 }
 
 impl Container {
