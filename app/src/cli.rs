@@ -18,7 +18,6 @@ use knarr_config::etcd::sources::CommandLine;
 use knarr_config::kubelet_standalone::KubeletFlags;
 use knarr_config::local::UpFlags;
 use knarr_config::named_clusters::Caller;
-use knarr_config::server::ServerFlags;
 use knarr_config::settings::{Completed, environment};
 use knarr_config::tls::TlsFlags;
 use knarr_config::{node_components, upstream_flags};
@@ -57,6 +56,7 @@ use crate::commands::manifests::{self, ManifestsFlags};
 use crate::commands::plan::{self, PlanFlags};
 use crate::commands::reset::{self, ResetFlags};
 use crate::commands::restore::{self, RestoreFlags};
+use crate::commands::server::{self, ServerRoleFlags};
 use crate::commands::sites::{self, SitesFlags};
 use crate::commands::status::{self, StatusFlags};
 use crate::commands::store::{self, StoreFlags};
@@ -68,7 +68,7 @@ use crate::commands::upgrade::{self, UpgradeFlags};
 use crate::commands::version::{self, VersionFlags};
 use crate::commands::volumes::{self, VolumesFlags};
 use crate::commands::why::{self, WhyFlags};
-use crate::commands::{etcd, kubelet, server, up};
+use crate::commands::{etcd, kubelet, up};
 
 /// Kubernetes v1.36 in one binary.
 #[derive(Debug, Parser)]
@@ -109,7 +109,7 @@ pub(crate) enum Command {
     /// Run a control plane without a node.
     ///
     /// Runs the store, API server, controller manager, scheduler and gateway. Does not need root.
-    Server(ServerFlags),
+    Server(ServerRoleFlags),
     /// Join this machine to a cluster as a node.
     ///
     /// Runs the kubelet, container runtime, kube-proxy and DNS. Needs root.
@@ -341,7 +341,7 @@ pub fn agent_command() -> clap::Command {
 fn tls_flags(command: &Command) -> TlsFlags {
     match command {
         Command::Up(UpFlags { server, .. })
-        | Command::Server(server)
+        | Command::Server(ServerRoleFlags { server, .. })
         | Command::KubeApiserver(ApiServerFlags { server, .. }) => server.tls,
         Command::Agent(AgentFlags { node, .. }) | Command::Kubelet(KubeletFlags { node, .. }) => {
             node.tls
@@ -370,12 +370,21 @@ fn parse(completed: &Completed) -> Cli {
     })
 }
 
-/// Prints the hints and, for `up`, allocates the cluster's ports and ranges.
+/// Prints the hints, and hands a start what it is to remember. For `up`, allocates the cluster's
+/// ports and ranges.
 fn prepare_cluster(cli: &mut Cli, completed: &mut Completed) -> Result<(), Fatal> {
     let print = |hint: &String| eprintln!("knarr: {}", selection::qualify(hint));
-    let (Command::Up(flags), Some(start)) = (&cli.command, completed.start.take()) else {
-        completed.hints.iter().for_each(print);
-        return Ok(());
+    let (flags, start) = match (&mut cli.command, completed.start.take()) {
+        (Command::Up(flags), Some(start)) => (&*flags, start),
+        (command, start) => {
+            completed.hints.iter().for_each(print);
+            match (command, start) {
+                (Command::Server(flags), Some(start)) => flags.remembered = start.remembered,
+                (Command::Agent(flags), Some(start)) => flags.remembered = Some(start.remembered),
+                _ => {}
+            }
+            return Ok(());
+        }
     };
     if flags.server_number.is_some() {
         return Ok(());
@@ -441,7 +450,7 @@ fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
             run_node(&flags.node.paths(), data, |shutdown| run_up(flags, shutdown))
         }
         Command::Server(flags) => {
-            let directories = Directories { data: Some(flags.data_dir.clone()), node: None };
+            let directories = Directories { data: Some(flags.server.data_dir.clone()), node: None };
             directories.run(|shutdown| server::run(flags, shutdown))
         }
         Command::Agent(flags) => run_agent(flags),

@@ -161,8 +161,7 @@ fn encrypted_backup_restores_cluster_and_volumes_on_an_empty_host() {
         fs::write(machine.path("passphrase"), "correct horse\n").unwrap();
         let secret = "@all.knarr @data @root --passphrase-file @passphrase";
         let backup = machine.knarr(&format!("backup {secret}"));
-        let hint = "knarr: the cluster's remembered flags are not in the backup";
-        assert!(backup.err.starts_with(hint) && backup.err.lines().count() == 1, "{backup}");
+        assert!(backup.status.success() && backup.err.is_empty(), "{backup}");
         assert!(fs::read(machine.path("all.knarr")).unwrap().starts_with(b"age-encryption.org"));
         let volume = machine.value("pvc/data", ".spec.volumeName");
         let effect = machine.knarr("restore --in-place --dry-run @early.knarr @data").success();

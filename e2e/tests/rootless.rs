@@ -150,15 +150,14 @@ impl<'a> User<'a> {
     }
 
     fn assert_backup_is_restored(&self) {
-        let saved = self.run("knarr backup --volumes ~/backup 2>&1; knarr down --stop-containers");
-        assert!(saved.success().contains("--nodes=2"));
+        self.run("knarr backup --volumes ~/backup; knarr down --stop-containers").success();
         assert_eq!(self.machine.shims(), 0);
         self.run("knarr up -d").success();
         self.assert_serves();
         self.assert_reset_leaves_nothing();
-        let restored =
-            self.run("knarr restore ~/backup; knarr images load busybox; knarr up -d --nodes=2");
-        assert!(restored.success().contains("start it with `knarr up`"));
+        let restored = self.run("knarr restore ~/backup; knarr images load busybox; knarr up -d");
+        let restored = restored.success();
+        assert!(restored.contains("--nodes=2") && restored.contains("start it with `knarr up`"));
         eventually(PATIENCE, "the claim has its file", || {
             self.exec("client", "cat /data/file").out == "kept\n"
         });

@@ -127,7 +127,10 @@ fn systemd_service_starts_at_boot_and_restarts_keep_pods_running() {
         ready();
 
         machine.import("busybox");
-        machine.kubectl("run pod --image busybox:1 --image-pull-policy Never -- sleep 1000");
+        let spec = r#"--overrides {"spec":{"terminationGracePeriodSeconds":1}}"#;
+        machine.kubectl(&format!(
+            "run pod --image busybox:1 --image-pull-policy Never {spec} -- sleep 1000"
+        ));
         machine.wait("pod/pod", "condition=Ready");
         let id = machine.value("pod/pod", ".status.containerStatuses[0].containerID");
         let process = machine.container_process(&id);
@@ -155,6 +158,15 @@ fn systemd_service_starts_at_boot_and_restarts_keep_pods_running() {
         systemd.ctl("stop knarr");
         assert_eq!(systemd.property("Result"), "success");
         assert_eq!(machine.container_process(&id), process);
+
+        // A process that only got a signal would be started again.
+        systemd.ctl("start knarr");
+        let mut down = systemd.enter("nsenter");
+        down.arg("--cgroup=/proc/1/ns/cgroup").arg(machine.binary());
+        down.args(machine.command("down --stop-containers @data @root").get_args());
+        Outcome::of(&mut down).success();
+        assert_eq!(systemd.property("ActiveState"), "inactive");
+        assert_eq!(machine.shims(), 0);
     });
 }
 

@@ -148,6 +148,56 @@ fn store_is_migrated_again_after_an_older_state_is_restored() {
 }
 
 #[test]
+fn why_reports_a_migration_for_as_long_as_it_fails() {
+    const WEBHOOK: &str = "
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {name: down}
+webhooks:
+- name: down.example.com
+  admissionReviewVersions: [v1]
+  sideEffects: None
+  clientConfig: {url: 'https://127.0.0.1:1/'}
+  rules: [{apiGroups: [''], apiVersions: [v1], operations: [UPDATE], resources: [namespaces]}]
+  matchConditions:
+  - name: record
+    expression: has(object.metadata.annotations) &&
+      'knarr.io/migrations' in object.metadata.annotations
+";
+
+    alone(|machine| {
+        let _server = machine.server();
+        let is_reported =
+            || machine.knarr("why -A @kubeconfig").out.contains("MigrationIncomplete");
+        machine.apply(WEBHOOK);
+
+        machine.kubectl("annotate namespace kube-system knarr.io/migrations-");
+        eventually(PATIENCE, "`why` reports the migration", is_reported);
+        machine.kubectl("delete validatingwebhookconfiguration down");
+        eventually(PATIENCE, "the report ends", || !is_reported());
+    });
+}
+
+#[test]
+fn check_upgrade_names_overgrown_claims_in_an_older_state() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.import("busybox");
+        machine.apply(&crate::backups::POD.replace("1Gi", "1Mi"));
+        machine.wait("pod/db", "condition=Ready");
+        machine.kubectl("exec db -- dd if=/dev/zero of=/data/rows bs=1M count=4");
+
+        // With another root directory, the volume is measured by its node.
+        let check = |root: &str| machine.knarr(&format!("check upgrade @data {root}")).success();
+        assert!(!check("@root").contains("claim default/data"));
+        fs::write(machine.path("data/format"), "5 0.5.0\n").unwrap();
+        for output in ["@root", "--root-dir @other"].map(check) {
+            assert!(output.contains("claim default/data: it requests 1Mi and holds"), "{output}");
+        }
+    });
+}
+
+#[test]
 fn downgrade_is_refused_before_any_write() {
     alone(|machine| {
         for (dir, commands) in [

@@ -100,7 +100,7 @@ impl CommandLines for Parser {
                 flags.choose_admission_plugins();
                 Ok(Role::Up(flags))
             }
-            Command::Server(flags) => Ok(Role::Server(flags)),
+            Command::Server(flags) => Ok(Role::Server(flags.server)),
             Command::Agent(flags) => Ok(Role::Agent(flags)),
             _ => Err(Fatal("only `up`, `server` and `agent` can be checked".to_owned())),
         }

@@ -16,6 +16,7 @@ use knarr_components::{preflight, server_version};
 use knarr_config::kubelet::NodeFlags;
 use knarr_config::monitoring::MonitoringFlags;
 use knarr_config::registration::Label;
+use knarr_config::remembered::{ForgetFlags, Remembered};
 use knarr_informer::KnownServers;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::token::{JoinToken, TokenSource};
@@ -67,6 +68,11 @@ pub(crate) struct AgentFlags {
     #[arg(long, hide = true)]
     pub(crate) end_with_stdin: bool,
     #[command(flatten)]
+    _forget: ForgetFlags,
+    /// What the agent remembers once it has joined; `None` for a child node.
+    #[arg(skip)]
+    pub(crate) remembered: Option<Remembered>,
+    #[command(flatten)]
     pub(crate) monitoring: MonitoringFlags,
     #[command(flatten)]
     pub(crate) node: NodeFlags,
@@ -80,6 +86,8 @@ pub(crate) async fn run(mut flags: AgentFlags, shutdown: ShutdownSignal) -> Resu
     let shutdown = if flags.end_with_stdin { or_end_of_stdin(shutdown) } else { shutdown };
     let (shutdown, stop_pods) = node_shutdown::after_pods(shutdown, &flags.node);
     let server = flags.server.clone();
+    let root = flags.node.root_dir.clone();
+    let remembered = flags.remembered.take();
     let mut stopped = shutdown.clone();
 
     let data_plane = start_data_plane(&flags.node, &shutdown)?;
@@ -90,6 +98,10 @@ pub(crate) async fn run(mut flags: AgentFlags, shutdown: ShutdownSignal) -> Resu
         _ = stopped.wait_for(|shutdown| *shutdown) => return Ok(()),
     };
 
+    // A node keeps running on a full disk.
+    if let Some(Err(why)) = remembered.map(|it| it.write_for_agent(&root)) {
+        warn!("{why}");
+    }
     tokio::spawn(RestartWhen::Replaced(bootstrap.detected_addresses(&node)).run());
     let joined = format!("Joined {server} as {}", node.config.name);
     print_line(&joined);

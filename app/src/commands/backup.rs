@@ -18,6 +18,7 @@ use knarr_backup::retention::Copy;
 use knarr_backup::volumes::{Saved, Saver};
 use knarr_backup::warnings::{Reason, Warnings};
 use knarr_config::backup::{EncryptFlags, S3Flags};
+use knarr_config::remembered::{self, Flags, Remembered};
 use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
 use knarr_process::version_skew;
@@ -235,6 +236,7 @@ fn write(
     if let Some((past, snapshot)) = state {
         writer.add(STATE, snapshot.size(), SnapshotReader(snapshot, Bytes::new()))?;
         add_control_plane(&mut writer, flags, past, &mut warnings)?;
+        manifest.flags = save_flags(&mut writer, &flags.data_dir, &mut warnings)?;
         manifest.revision = past.newest().0;
         manifest.marks = past.marks().iter().map(|it| (it.revision.0, it.wall_ms)).collect();
         if flags.history {
@@ -292,6 +294,21 @@ fn add_control_plane(
         }
     }
     Ok(())
+}
+
+/// Returns the remembered flags, and adds the files of settings that they name. If they are
+/// unreadable, warns and continues.
+fn save_flags(writer: &mut Writer<'_>, data: &Path, warnings: &mut Warnings) -> io::Result<Flags> {
+    let flags = Remembered::in_effect(data).unwrap_or_else(|error| {
+        eprintln!("knarr: the remembered flags are missing from the backup: {error}");
+        warnings.add(None, Reason::Skipped, &data.join(remembered::FILE).to_string_lossy());
+        Flags::new()
+    });
+
+    for file in ["config", "private-registry"].iter().filter_map(|name| flags.get(*name)?.last()) {
+        add_named(writer, Path::new(file), warnings)?;
+    }
+    Ok(flags)
 }
 
 /// Adds a file that a flag names. If it is unreadable, warns and continues.

@@ -1,5 +1,7 @@
 //! `knarr down`: stops a cluster's processes, and optionally its containers.
 
+pub(super) mod units;
+
 use std::io::IsTerminal as _;
 
 use knarr_config::instance::InstanceFlags;
@@ -8,6 +10,8 @@ use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
 use knarr_process::selection::is_rootless;
 use knarr_rootless::Machine;
+
+use self::units::Pods;
 
 /// Flags of `knarr down`.
 #[derive(Clone, Debug, clap::Args)]
@@ -33,10 +37,12 @@ pub(crate) async fn run(flags: DownFlags) -> Result<(), Fatal> {
         if has_pods() && std::io::stderr().is_terminal() {
             eprintln!("Stopping Pods within their grace periods …");
         }
+        let had_units = units::stop(&flags.place, Pods::Stop).await?;
         let remedy = |error| Fatal(format!("{error}; --force kills the containers"));
-        stop_with_pods(&flags.place).await.map_err(remedy)?
+        stop_with_pods(&flags.place).await.map_err(remedy)? || had_units
     } else {
-        stop(&flags.place)?
+        let had_units = units::stop(&flags.place, Pods::Stay).await?;
+        stop(&flags.place)? || had_units
     };
 
     let machine = Machine::new(&flags.place.root_dir);

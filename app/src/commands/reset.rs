@@ -28,6 +28,7 @@ use knarr_store::{OpenError, ReadDisk, RealDisk};
 use tracing::warn;
 
 use self::retained::Retained;
+use super::down::units::{self, Pods};
 
 /// Flags of `knarr reset`.
 #[derive(Clone, Debug, clap::Args)]
@@ -143,8 +144,10 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
     if leaves_data && !flags.is_purge() {
         let remedy = "`knarr down --stop-containers --force` kills the containers";
         let failed = |error| Fatal(format!("nothing was removed: {error}; {remedy}"));
+        units::stop(place, Pods::Stop).await?;
         stop_with_pods(place).await.map_err(failed)?;
     } else {
+        units::stop(place, Pods::Stay).await?;
         stop(place)?;
     }
 

@@ -1,6 +1,7 @@
 //! `knarr restore`: restores a backup into a new data directory, or rolls back a running cluster in
 //! place. Both support point-in-time recovery. [`partial`] restores one namespace or claim.
 
+mod flags;
 mod keys;
 mod partial;
 
@@ -20,6 +21,7 @@ use knarr_backup::warnings::Warnings;
 use knarr_backup::{history, original, volumes};
 use knarr_components::recovery;
 use knarr_config::backup::{DecryptFlags, S3Flags};
+use knarr_config::remembered;
 use knarr_import::new_store::{self, NewStoreFlags};
 use knarr_membership::socket::{Request, ask};
 use knarr_os::paths::NodePaths;
@@ -29,6 +31,7 @@ use knarr_process::fatal::Fatal;
 use knarr_store::mvcc::{AuthorRun, Item, KeyRange, Mark, Revision};
 use knarr_store::{HashCheck, Past, read_etcd_snapshot};
 
+use self::flags::FlagsPlan;
 use crate::commands::backup::list_unsaved_volumes;
 use crate::commands::images::progress::Bar;
 
@@ -274,12 +277,13 @@ impl<'a> Backup<'a> {
     }
 
     /// A line after a line break, if this machine would register as a new Node and so leave the
-    /// backup's Pods and volumes without theirs. `nodes` are those in the backup's state.
-    fn node_name_warning(&self, nodes: &[String]) -> String {
+    /// backup's Pods and volumes without theirs. `nodes` are those in the backup's state, and
+    /// `restored_name` is the one in its flags.
+    fn node_name_warning(&self, nodes: &[String], restored_name: Option<String>) -> String {
         let maker = self.content.manifest.node_name.as_ref();
         let owner = self.missing.first().and_then(|volume| volume.other_node.as_ref().or(maker));
         let expected = owner.map_or(nodes, std::slice::from_ref);
-        let own = node_name(&self.flags.root_dir);
+        let own = restored_name.unwrap_or_else(|| node_name(&self.flags.root_dir));
 
         let remedy = match expected {
             [] => return String::new(),
@@ -328,7 +332,7 @@ impl<'a> Backup<'a> {
             true => "Leaves the control plane as it is.".to_owned(),
             false => format!("{name} holds no control plane."),
         };
-        let effect = scope + &self.volumes_effect() + &self.node_name_warning(&[]);
+        let effect = scope + &self.volumes_effect() + &self.node_name_warning(&[], None);
         if flags.check {
             let count = self.content.manifest.volumes.len();
             self.report_check(&format!("only local volumes: {count}"))?;
@@ -437,10 +441,12 @@ impl<'a> Backup<'a> {
             }
             false => new_store::effect(&items, data)?,
         };
+        let remembered = self.plan_flags(&nodes, &existing);
         let effect = format!(
-            "{description}{store}{creates}{}{}",
+            "{description}{store}{creates}{}{}{}",
+            remembered.effect(),
             self.volumes_effect(),
-            self.node_name_warning(&nodes)
+            self.node_name_warning(&nodes, remembered.node_name())
         );
         if !self.flags.confirm.confirm(&effect, Unattended::Proceed)? {
             return Ok(());
@@ -466,6 +472,7 @@ impl<'a> Backup<'a> {
         for (entry, text) in self.content.entries.iter().filter(|(entry, _)| is_wanted(entry)) {
             write_file(entry, &destination(data, entry), text)?;
         }
+        files.extend(remembered.write(data)?);
         new_store::finish(data)?;
 
         if !is_repair {
@@ -473,6 +480,18 @@ impl<'a> Backup<'a> {
             new_store::print_undo(&files);
         }
         Ok(())
+    }
+
+    /// `nodes` are those in the backup's state.
+    fn plan_flags(&self, nodes: &[String], replaced: &[PathBuf]) -> FlagsPlan {
+        let own = Some(node_name(&self.flags.root_dir)).filter(|name| nodes.contains(name));
+        let node = self.flags.from_node.clone().or(own);
+        FlagsPlan::new(
+            &self.content.manifest.flags,
+            &self.flags.data_dir,
+            node.as_deref(),
+            replaced,
+        )
     }
 
     /// Whether the data directory is of the backup's cluster, and its store is damaged.
@@ -510,7 +529,7 @@ fn node_names(past: &Past) -> Result<Vec<String>, Fatal> {
 /// The files that a restore would overwrite. Fails unless an interrupted restore left them.
 fn leftovers_of_interrupted_restore(data: &Path) -> Result<Vec<PathBuf>, Fatal> {
     let paths = KEPT.iter().map(|name| data.join(name));
-    let existing: Vec<_> = paths.filter(|path| path.exists()).collect();
+    let mut existing: Vec<_> = paths.filter(|path| path.exists()).collect();
 
     let is_repeat = recovery::interrupted(data)?.is_some_and(|command| command == COMMAND);
     if !is_repeat && let Some(path) = existing.first() {
@@ -520,6 +539,8 @@ fn leftovers_of_interrupted_restore(data: &Path) -> Result<Vec<PathBuf>, Fatal> 
             path.display()
         )));
     }
+
+    existing.extend(Some(data.join(remembered::FILE)).filter(|file| is_repeat && file.exists()));
     Ok(existing)
 }
 

@@ -5,13 +5,27 @@ use knarr_components::certificates::LocalNodes;
 use knarr_components::control_plane::{ControlPlane, report_ready};
 use knarr_components::data_plane::{self, DataPlane};
 use knarr_components::witness;
+use knarr_config::remembered::{ForgetFlags, Remembered};
 use knarr_config::server::ServerFlags;
 use knarr_process::address::RestartWhen;
 use knarr_process::fatal::Fatal;
 use knarr_process::process::{self, ShutdownSignal};
 
+/// Flags of `knarr server`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ServerRoleFlags {
+    #[command(flatten)]
+    _forget: ForgetFlags,
+    /// What the server remembers once it serves.
+    #[arg(skip)]
+    pub(crate) remembered: Remembered,
+    #[command(flatten)]
+    pub(crate) server: ServerFlags,
+}
+
 /// Runs a control plane, or a witness, until shutdown.
-pub(crate) async fn run(mut flags: ServerFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+pub(crate) async fn run(flags: ServerRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    let ServerRoleFlags { server: mut flags, remembered, .. } = flags;
     if flags.backend.is_witness() {
         let membership = flags.backend.membership();
         let run = witness::run(&membership, &flags.data_dir, flags.advertise(), shutdown.clone());
@@ -34,6 +48,10 @@ pub(crate) async fn run(mut flags: ServerFlags, shutdown: ShutdownSignal) -> Res
     let settings = flags.gateway.settings(&flags.gateway_host_addresses(&[]))?;
     plane.start_gateway(settings.with_virtual_ip(flags.virtual_ip), gateway, &shutdown)?;
 
+    // Before the first backup. A server keeps running on a full disk.
+    if let Err(why) = remembered.write(&flags.data_dir) {
+        tracing::warn!("{why}");
+    }
     plane.start_host_tasks(tasks, &shutdown);
     tokio::spawn(match plane.detected_address {
         Some(address) if address.is_loopback() => {

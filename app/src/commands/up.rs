@@ -189,7 +189,10 @@ async fn start_control_plane(
     let mut config = server.control_plane()?;
     // With `--servers`, the gateway does not use the virtual IP.
     config.has_data_plane = flags.servers == 1;
-    let tasks = server.host_tasks(Some(&flags.node.root_dir))?;
+    let mut tasks = server.host_tasks(Some(&flags.node.root_dir))?;
+    if let Some(backups) = &mut tasks.backups {
+        backups.pending_flags = Some(flags.remembered.clone());
+    }
 
     let plane = ControlPlane::start(&config, local_nodes, shutdown.clone()).await?;
     let Some(mut plane) = plane else { return Ok(None) };

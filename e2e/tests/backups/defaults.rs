@@ -115,6 +115,28 @@ fn damaged_store_names_the_default_backup_which_repairs_it() {
 }
 
 #[test]
+fn restart_and_restore_keep_the_flags_of_a_server() {
+    alone(|machine| {
+        let assert_protected = || {
+            let mut curl = Command::new("curl");
+            curl.args(["-sk", "--noproxy", "*", "https://127.0.0.1:6443/version"]);
+            assert!(Outcome::of(&mut curl).success().contains("Unauthorized"));
+        };
+        server(machine, "--anonymous-auth=false").end(Signal::TERM);
+        let mut second = server(machine, "");
+        assert_protected();
+        machine.knarr("backup @a.knarr @data").success();
+        second.end(Signal::TERM);
+
+        fs::remove_dir_all(machine.path("data")).unwrap();
+        let effect = machine.knarr("restore @a.knarr @data").success();
+        assert!(effect.contains("machine and group: --kubeconfig="), "{effect}");
+        let _third = server(machine, "");
+        assert_protected();
+    });
+}
+
+#[test]
 fn restored_copy_leaves_addresses_and_backups_to_its_original_while_that_answers() {
     const VIRTUAL_IP: &str = "10.9.0.100";
 

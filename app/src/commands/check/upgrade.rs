@@ -1,10 +1,12 @@
 //! `knarr check upgrade`: checks that this version can use the state on this machine.
 
 mod backups;
+mod claims;
 mod field_managers;
 mod objects;
+mod transit;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use knarr_backup::history;
 use knarr_config::instance::InstanceFlags;
@@ -16,6 +18,15 @@ use knarr_process::version_skew::{check, file};
 use knarr_store::ReadDisk;
 use knarr_store::group::consensus::Versions;
 use knarr_store::group::{Owner, owner};
+use knarr_upgrade_core::defaults;
+
+/// Returns warnings.
+type Check = fn(&InstanceFlags) -> Result<Vec<String>, Fatal>;
+
+/// The checks for what the defaults of 0.6.0 break, each with its subject. They run on a server or
+/// a node whose state is older.
+const NEW_DEFAULTS: &[(&str, Check)] =
+    &[("the usage of claims", claims::warnings), ("the routing between links", transit::warnings)];
 
 /// `knarr check upgrade`: whether this version can take over the state on this machine.
 pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
@@ -37,6 +48,7 @@ pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
 
     check_server_state(data)?;
     check_node_states(place)?;
+    check_new_defaults(place, &state_dirs)?;
 
     let state_dirs: Vec<_> = state_dirs.iter().map(|dir| dir.display().to_string()).collect();
     println!("{VERSION} can use the state in {}.", state_dirs.join(" and "));
@@ -78,6 +90,21 @@ fn check_node_states(place: &InstanceFlags) -> Result<(), Fatal> {
         state_format::check(&node.state)?;
         if let Err(error) = knarr_sandbox::check_records(&node.state.join("runtime")) {
             println!("warning: {name}: a Pod will keep running unmanaged: {error}");
+        }
+    }
+    Ok(())
+}
+
+fn check_new_defaults(place: &InstanceFlags, state_dirs: &[&PathBuf]) -> Result<(), Fatal> {
+    let mut is_older = false;
+    for dir in state_dirs {
+        is_older |= state_format::read(dir)? < defaults::FORMAT;
+    }
+
+    for (subject, check) in NEW_DEFAULTS.iter().filter(|_| is_older) {
+        let unchecked = |error| vec![format!("{subject} was not checked: {error}")];
+        for warning in check(place).unwrap_or_else(unchecked) {
+            println!("warning: {warning}");
         }
     }
     Ok(())

@@ -1,30 +1,15 @@
 //! Finds the backups and local volumes that `knarr reset` keeps.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use knarr_api_core::json::text;
+use knarr_backup::reclaim::{KINDS, Policies};
 use knarr_components::backup_schedule;
 use knarr_config::instance::InstanceFlags;
 use knarr_json_core::Value;
 use knarr_local_cluster::instance::nodes;
 use knarr_process::fatal::Fatal;
 use knarr_store::mvcc::KeyRange;
-
-/// The prefix of the node's record of a deleted claim's volume.
-const KEPT_RECORD: &str = ".kept-";
-
-/// The key prefix and the policy's field of each kind that records a volume. The claim of a
-/// KeptVolume was deleted under the policy `Delete`.
-const KINDS: [(&str, &str); 3] = [
-    ("/registry/persistentvolumes/", "/spec/persistentVolumeReclaimPolicy"),
-    ("/registry/snapshot.storage.k8s.io/volumesnapshotcontents/", "/spec/deletionPolicy"),
-    ("/registry/storage.knarr.io/keptvolumes/", "/spec/persistentVolumeReclaimPolicy"),
-];
-/// The fields whose last path component may name the directory.
-const NAME_FIELDS: [&str; 4] =
-    ["/metadata/name", "/spec/local/path", "/spec/hostPath/path", "/status/snapshotHandle"];
 
 /// The files that stay. The directories above each path are canonical.
 #[derive(Debug, Default)]
@@ -43,17 +28,22 @@ impl Retained {
         let mut retained = Self::default();
         retained.add_backups(place)?;
 
-        let names = disposable_names(&place.data_dir);
+        let policies = policies(&place.data_dir);
         for (_, node) in nodes(place) {
-            retained.add_volumes(&node.state.join("volumes"), names.as_ref().ok())?;
+            retained.add_volumes(&node.state.join("volumes"), policies.as_ref().ok())?;
         }
-        retained.reason = names.err().map(|Fatal(reason)| reason);
+        retained.reason = policies.err().map(|Fatal(reason)| reason);
         Ok(retained)
     }
 
     fn add_backups(&mut self, place: &InstanceFlags) -> Result<(), Fatal> {
-        let newest = backup_schedule::newest(&place.data_dir).map(PathBuf::from);
-        let scheduled = newest.as_deref().and_then(Path::parent).map(Path::to_owned);
+        let newest = backup_schedule::newest(&place.data_dir).map_err(|error| {
+            Fatal(format!(
+                "nothing was removed, because the place of the backups is unknown: {error}; move \
+                 them out of the data directory and delete that file, or add --purge"
+            ))
+        })?;
+        let scheduled = newest.and_then(|file| Some(Path::new(&file).parent()?.to_owned()));
 
         for dir in [place.data_dir.join("backups")].into_iter().chain(scheduled) {
             let names = list(&dir)?;
@@ -73,19 +63,11 @@ impl Retained {
         Ok(())
     }
 
-    /// Adds the volumes that are not known to be `disposable`. One without an object may be left
-    /// from a deleted PersistentVolume with the policy `Retain`.
-    fn add_volumes(
-        &mut self,
-        dir: &Path,
-        disposable: Option<&BTreeSet<String>>,
-    ) -> Result<(), Fatal> {
+    /// Adds the volumes that the `policies` retain, or all if those are unknown.
+    fn add_volumes(&mut self, dir: &Path, policies: Option<&Policies>) -> Result<(), Fatal> {
         let (hidden, volumes): (Vec<_>, Vec<_>) =
             list(dir)?.into_iter().partition(|name| name.starts_with('.'));
-        let is_retained = |name: &String| {
-            let is_of_deleted_claim = hidden.contains(&format!("{KEPT_RECORD}{name}"));
-            disposable.is_none_or(|it| !it.contains(name) && !is_of_deleted_claim)
-        };
+        let is_retained = |name: &String| policies.is_none_or(|it| it.retains(name, &hidden));
 
         for name in volumes.into_iter().filter(is_retained) {
             let dir = fs::canonicalize(dir)?;
@@ -136,36 +118,40 @@ fn list(dir: &Path) -> Result<Vec<String>, Fatal> {
     }
 }
 
-/// The volumes and snapshots whose objects all have the policy `Delete`. The error says why none is
-/// known to be disposable.
-fn disposable_names(data: &Path) -> Result<BTreeSet<String>, Fatal> {
+/// The policies in the store. The error says why no volume is known to be disposable.
+fn policies(data: &Path) -> Result<Policies, Fatal> {
     if !super::is_only_server(data) {
         return Err(Fatal("its cluster is not known to end with this machine".to_owned()));
     }
 
     let unknown = |error: &dyn std::fmt::Display| Fatal(format!("its policy is unknown: {error}"));
     let past = knarr_backup::history::past(data).map_err(|error| unknown(&error))?;
-    let mut disposable = BTreeSet::new();
-    let mut retained = BTreeSet::new();
+    let mut policies = Policies::default();
     for (prefix, policy) in KINDS {
         let stored = past.state(&KeyRange::prefix(prefix), past.newest());
         for kv in stored.map_err(|error| unknown(&error))?.kvs {
             let object: Value = serde_json::from_slice(&kv.value)
                 .map_err(|_| unknown(&"the stored objects are encrypted or damaged"))?;
-
-            let names =
-                NAME_FIELDS.iter().filter_map(|it| Path::new(text(&object, it)).file_name());
-            let set =
-                if text(&object, policy) == "Retain" { &mut retained } else { &mut disposable };
-            set.extend(names.map(|name| name.display().to_string()));
+            policies.add(&object, policy);
         }
     }
-    Ok(&disposable - &retained)
+    Ok(policies)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn damaged_record_of_the_last_backup_stops_a_reset() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let data_dir = dir.path().to_owned();
+        let place = InstanceFlags { name: None, root_dir: data_dir.join("root"), data_dir };
+        assert!(Retained::find(&place).is_ok());
+
+        fs::write(dir.path().join("last-backup.json"), "{").expect("written");
+        assert!(Retained::find(&place).is_err_and(|error| error.0.contains("last-backup.json")));
+    }
 
     #[test]
     fn volume_without_an_object_stays_with_its_records() {
@@ -174,8 +160,10 @@ mod tests {
             fs::create_dir(dir.path().join(name)).expect("a directory");
         }
 
+        let mut policies = Policies::default();
+        policies.add(&knarr_json_core::json!({"metadata": {"name": "pvc-b"}}), KINDS[0].1);
         let mut retained = Retained::default();
-        retained.add_volumes(dir.path(), Some(&["pvc-b".to_owned()].into())).expect("listed");
+        retained.add_volumes(dir.path(), Some(&policies)).expect("listed");
 
         let dir = fs::canonicalize(&dir).expect("it exists");
         assert_eq!(retained.paths(), [dir.join("pvc-a"), dir.join(".origin-pvc-a")]);

@@ -18,7 +18,7 @@ use knarr_network_api_core::ip_pool::{Announcement, IP_POOLS, IpPool};
 use crate::finding::abbreviated_list;
 use crate::policies::put;
 use crate::traffic::service_name;
-use crate::{Code, Finding, NODES, Object, SERVICES, Snapshot, backups};
+use crate::{Code, Finding, NODES, Object, SERVICES, Snapshot, server_status};
 
 /// What a node does for an address, in the order of the output.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +62,7 @@ pub(crate) fn of_address(
     let pool = Object::of(IP_POOLS, cluster.list(IP_POOLS, "").find(has_address)?);
     if let Some(original) = pool.metadata().annotation(WITHHELD) {
         let message = format!("no node may announce {address} of {}", pool.reference());
-        let cause = backups::restored_copy(original);
+        let cause = server_status::restored_copy(original);
         return Some(Finding::new(Code::AddressNotAnnounced, message).because([cause]));
     }
 

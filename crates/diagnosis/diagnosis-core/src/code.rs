@@ -172,6 +172,7 @@ codes! {
         LiteralPath "A pattern is matched literally",
         LocalTrafficPolicy "A traffic policy excludes nodes",
         MetricsUnavailable "No adapter serves a metric",
+        MigrationIncomplete "A migration of the store waits or fails",
         MissingCaBundle "A webhook has no CA bundle",
         MissingCapability "A process lacks a privilege",
         MissingResourceRequest "A container has no resource request",

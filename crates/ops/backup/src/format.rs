@@ -21,6 +21,7 @@ use std::path::{Component, Path, PathBuf};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use knarr_backup_core::flags::Flags;
 use knarr_backup_core::warnings::Warnings;
 use knarr_copier::archive::{Encoded, Kind, Member, append, pax_records};
 use knarr_gostd_core::hex;
@@ -64,6 +65,9 @@ pub struct Manifest {
     /// The first revision, last revision and author of each run, in a backup with history.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub authors: Vec<(u64, u64, String)>,
+    /// The server's remembered flags. Releases up to 0.5.0 neither write nor read them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub flags: Flags,
     /// SHA-256 of each entry outside `volumes/`.
     sums: BTreeMap<String, String>,
     /// The local volumes in the backup.

@@ -26,12 +26,13 @@ use knarr_metrics::apiserver::knarr_backup_last_success_timestamp_seconds as LAS
 use knarr_metrics::apiserver::knarr_backup_last_warnings as WARNINGS;
 use knarr_os::clock::now;
 use knarr_os::files::{Durability, replace_file};
+use knarr_process::parse::read_optional;
 use knarr_process::process::{self, ShutdownSignal};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::backup_status;
 use crate::control_plane::bootstrap_client;
+use crate::server_status;
 
 /// What a backup has of each volume.
 type Copies = BTreeMap<String, Copy>;
@@ -39,7 +40,7 @@ type Copies = BTreeMap<String, Copy>;
 /// How often the schedule is checked, since the wall clock may step and the machine may sleep.
 const TICK: Duration = Duration::from_secs(1);
 /// The time that a cluster gets to start. A backup that no setting has asked for leaves it the CPU,
-/// and one with volumes waits this long at most for the machine's nodes.
+/// and others wait this long at most for the remembered flags and the machine's nodes.
 const START_DELAY: SignedDuration = SignedDuration::from_mins(1);
 /// The file with the [`Index`], in the data directory.
 const INDEX: &str = "backup-index.json";
@@ -70,14 +71,14 @@ pub(super) fn start(
 
     let (failure, failures) = watch::channel(None);
     let client = bootstrap_client(server.clone());
-    let publish = backup_status::publish_failures(client, config.server.clone(), failures);
+    let publish = server_status::publish_failures(client, config.server.clone(), failures);
     tokio::spawn(process::unless_shutdown(shutdown, publish));
     thread::spawn(move || Runner { config, is_held, failure }.run());
 }
 
 /// The location of a server's newest scheduled backup, if it has recorded one.
-pub fn newest(data: &Path) -> Option<String> {
-    read_latest(data).map(|latest| latest.location)
+pub fn newest(data: &Path) -> io::Result<Option<String>> {
+    Ok(read_latest(data)?.map(|latest| latest.location))
 }
 
 /// When a server got its cluster's CA: by creating, joining or restoring the cluster.
@@ -86,8 +87,10 @@ fn created_at(data: &Path) -> Option<Timestamp> {
     key.modified().ok()?.try_into().ok()
 }
 
-fn read_latest(data: &Path) -> Option<Latest> {
-    serde_json::from_slice(&fs::read(data.join(LATEST)).ok()?).ok()
+fn read_latest(data: &Path) -> io::Result<Option<Latest>> {
+    let file = data.join(LATEST);
+    let latest = read_optional(&file)?.map(|text| serde_json::from_str(&text)).transpose();
+    latest.map_err(|error| io::Error::other(format!("{} is damaged: {error}", file.display())))
 }
 
 impl Runner {
@@ -114,7 +117,7 @@ impl Runner {
             configured_scope(config) == Scope::WithVolumes
                 && are_nodes_running(&config.root_dir).is_ok_and(|are_running| !are_running)
         };
-        while now() < started && awaits_node() {
+        while now() < started && (awaits_node() || config.awaits_flags()) {
             thread::sleep(TICK);
         }
 
@@ -151,8 +154,11 @@ impl Runner {
     /// counts as complete unless this server's record says otherwise.
     fn resume(&self, last: Option<Timestamp>) -> Latest {
         let series = &self.config.series;
-        let recorded = read_latest(&self.config.data_dir).filter(|it| it.series == series.id());
-        let latest = match (recorded, last) {
+        let recorded = read_latest(&self.config.data_dir).unwrap_or_else(|error| {
+            warn!(%error, "failed to read the record of the last backup; using the destination's");
+            None
+        });
+        let latest = match (recorded.filter(|it| it.series == series.id()), last) {
             (Some(recorded), Some(_)) => recorded,
             (_, None) => Latest { series: series.id(), ..Latest::default() },
             (None, Some(time)) => {

@@ -2,7 +2,6 @@
 #![allow(missing_docs, reason = "a layer of the binary, not a library")]
 
 pub mod backup_schedule;
-mod backup_status;
 pub mod bootstrap;
 pub mod certificates;
 mod cgroups;
@@ -34,6 +33,7 @@ mod published_ports;
 pub mod recovery;
 mod restored_copy;
 pub mod scheduler;
+mod server_status;
 pub mod server_version;
 mod service_route;
 pub mod storage;

@@ -15,7 +15,7 @@ use knarr_apiserver::Server;
 use knarr_backup::original::{Original, Reply, SETTING, State};
 use knarr_client::{Client, ClientError, PatchType, discovery};
 use knarr_config::control_plane::ControlPlaneConfig;
-use knarr_diagnosis_core::backups::ORIGINAL;
+use knarr_diagnosis_core::server_status::ORIGINAL;
 use knarr_json_core::json;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_lb_speaker::WITHHELD;
@@ -32,8 +32,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use crate::backup_status;
 use crate::control_plane::bootstrap_client;
+use crate::server_status;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// A start waits this long for a machine that is off.
@@ -221,7 +221,7 @@ impl RestoredCopy {
                 _ => {}
             }
         }
-        backup_status::set(client, ORIGINAL, original.as_deref()).await
+        server_status::set(client, ORIGINAL, original.as_deref()).await
     }
 }
 

@@ -230,8 +230,9 @@ fn with_remedy_for_damage(Fatal(error): Fatal, data: &Path) -> Fatal {
     }
 
     let backup = match crate::backup_schedule::newest(data) {
-        Some(location) => format!("its newest scheduled backup: knarr restore {location}"),
-        None => "a backup: knarr restore FILE".to_owned(),
+        Ok(Some(location)) => format!("its newest scheduled backup: knarr restore {location}"),
+        Ok(None) => "a backup: knarr restore FILE".to_owned(),
+        Err(error) => format!("a backup ({error}): knarr restore FILE"),
     };
     let restore = format!("restore {backup} --data-dir {}", data.display());
     Fatal(match knarr_os::paths::server_token(data).exists() {

@@ -142,6 +142,8 @@ pub struct BackupSchedule {
     pub data_dir: PathBuf,
     /// The root directory of the machine's node.
     pub root_dir: PathBuf,
+    /// What this start has yet to remember.
+    pub pending_flags: Option<Remembered>,
 }
 
 impl ScheduleFlags {
@@ -200,11 +202,19 @@ impl ScheduleFlags {
             server: server.to_owned(),
             data_dir: data_dir.to_owned(),
             root_dir: root.to_owned(),
+            pending_flags: None,
         }))
     }
 }
 
 impl BackupSchedule {
+    /// Whether a backup would still lack the flags of this start.
+    pub fn awaits_flags(&self) -> bool {
+        let is_written =
+            || Remembered::read(&self.data_dir).is_ok_and(|it| it == self.pending_flags);
+        self.pending_flags.is_some() && !is_written()
+    }
+
     /// False for the default schedule of a cluster that `knarr create cluster` has made. That is
     /// recorded only once its API server serves.
     pub fn is_needed(&self) -> bool {

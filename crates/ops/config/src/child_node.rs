@@ -9,12 +9,13 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
 /// Flags that `local::nodes` derives for each node, or that have another meaning in `knarr up`.
-const DERIVED: [&str; 21] = [
+const DERIVED: [&str; 22] = [
     "cluster-cidr",
     "component-bind-address",
     "config",
     "emulated-version",
     "end-with-stdin",
+    "forget",
     "former-node-name",
     "host-address",
     "host-loopback-dir",

@@ -12,7 +12,7 @@ use crate::child_node::{GivenArguments, Inherited};
 use crate::kubelet::NodeFlags;
 use crate::per_node::PerNode;
 use crate::registry::RegistryFlags;
-use crate::remembered::Remembered;
+use crate::remembered::{ForgetFlags, Remembered};
 use crate::server::ServerFlags;
 
 /// Flags for running in the background.
@@ -92,11 +92,8 @@ pub struct UpFlags {
     /// Each is created as a copy of local-path, unless it exists.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub storage_classes: Vec<String>,
-    /// Remembered flags to drop, such as publish; `all` drops all of them.
-    ///
-    /// A cluster remembers the flags of its earlier starts.
-    #[arg(long, value_name = "FLAG", value_delimiter = ',')]
-    pub(crate) forget: Vec<String>,
+    #[command(flatten)]
+    pub forget: ForgetFlags,
     /// Create a cluster of this user's own, although root has one of the same name.
     #[arg(long)]
     pub rootless: bool,

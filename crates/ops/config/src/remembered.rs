@@ -1,13 +1,15 @@
-//! The flags that a cluster remembers between starts, in `DATA_DIR/flags.json`.
+//! The flags that a cluster remembers between starts, in `DATA_DIR/flags.json`. An agent has a file
+//! of its own, because it may share that directory with a server.
 //!
 //! A start without a flag must not silently drop a protection, so every cluster has that file. A
 //! flag that is removed from a systemd unit must lose its effect, so those are kept apart.
 
-use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
-use clap::{Arg, Command};
+use clap::{Arg, Args, Command};
+pub use knarr_backup::flags::Flags;
+use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
 use knarr_process::parse::read_file;
 use knarr_process::state_file;
@@ -17,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::settings::is_secret_flag;
 
 pub const FILE: &str = "flags.json";
+const AGENT_FILE: &str = "agent-flags.json";
 /// Up to state format 5, root's default cluster had only this record of its last command line. It
 /// is read before the migrations run, so the first start converts it instead.
 const LAST_FLAGS: &str = "last-flags.json";
@@ -42,8 +45,15 @@ pub(crate) const ONE_OFF: [&str; 17] = [
     "wait",
 ];
 
-/// Values by flag name. A flag without a value has none.
-pub type Flags = BTreeMap<String, Vec<String>>;
+/// The flag of the commands that remember theirs. It takes effect when the settings are merged.
+#[derive(Clone, Debug, Args)]
+pub struct ForgetFlags {
+    /// Remembered flags to drop, such as publish; `all` drops all of them.
+    ///
+    /// A cluster remembers the flags of its earlier starts.
+    #[arg(long, value_name = "FLAG", value_delimiter = ',')]
+    pub forget: Vec<String>,
+}
 
 /// The contents of the file. Its keys are a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +61,8 @@ pub type Flags = BTreeMap<String, Vec<String>>;
 pub struct Remembered {
     /// Whether `knarr create cluster` made the cluster.
     pub is_disposable: bool,
-    /// Whether it is root's default cluster from a plain `knarr up`, which a unit may start.
+    /// Whether it is an agent, or root's default cluster without a cluster file. A unit may start
+    /// it.
     pub(crate) is_plain: bool,
     /// From command lines. They override `from_file`.
     pub flags: Flags,
@@ -68,8 +79,25 @@ impl Remembered {
         read_json(&data_dir.join(FILE))
     }
 
+    /// The state of a restored cluster. A unit's flags count as given by hand, since this machine's
+    /// unit may lack them.
+    pub fn restored(flags: Flags) -> Self {
+        Self { is_plain: true, flags, ..Self::default() }
+    }
+
+    /// That of the agent in a root directory, which has none before its first start.
+    pub(crate) fn of_agent(root: &Path) -> Result<Self, Fatal> {
+        let first = || Self { is_plain: true, ..Self::default() };
+        Ok(read_json(&agent_file(root))?.unwrap_or_else(first))
+    }
+
+    /// All flags that a start by hand would reuse.
+    pub fn in_effect(data_dir: &Path) -> Result<Flags, Fatal> {
+        Self::read(data_dir)?.map_or_else(|| Self::last_flags(data_dir), |it| Ok(it.all()))
+    }
+
     /// The flags in [`LAST_FLAGS`], without those whose secret values it omits.
-    pub fn last_flags(data_dir: &Path) -> Result<Flags, Fatal> {
+    pub(crate) fn last_flags(data_dir: &Path) -> Result<Flags, Fatal> {
         let mut flags: Flags = read_json(&data_dir.join(LAST_FLAGS))?.unwrap_or_default();
         flags.retain(|_, values| *values != ["REDACTED"]);
         Ok(flags)
@@ -84,10 +112,17 @@ impl Remembered {
     }
 
     pub fn write(&self, data_dir: &Path) -> Result<(), Fatal> {
-        let text = serde_json::to_vec_pretty(self)?;
-        let written = state_file::update_private(&data_dir.join(FILE), &text)
-            .and_then(|()| knarr_pki::remove_file(&data_dir.join(LAST_FLAGS)));
-        written.map_err(|error| Fatal(format!("failed to remember the cluster's flags: {error}")))
+        self.write_file(&data_dir.join(FILE))?;
+        Ok(knarr_pki::remove_file(&data_dir.join(LAST_FLAGS))?)
+    }
+
+    pub fn write_for_agent(&self, root: &Path) -> Result<(), Fatal> {
+        self.write_file(&agent_file(root))
+    }
+
+    fn write_file(&self, file: &Path) -> Result<(), Fatal> {
+        let written = state_file::update_private(file, &serde_json::to_vec_pretty(self)?);
+        written.map_err(|error| Fatal(format!("failed to remember the flags: {error}")))
     }
 
     pub fn all(&self) -> Flags {
@@ -99,6 +134,10 @@ impl Remembered {
             flags.retain(|name, values| is_kept(name, values));
         }
     }
+}
+
+fn agent_file(root: &Path) -> PathBuf {
+    NodePaths::new(root).state.join(AGENT_FILE)
 }
 
 fn read_json<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, Fatal> {
@@ -120,17 +159,15 @@ pub fn is_secret(name: &str, values: &[String]) -> bool {
     is_secret_flag(name) && name != "tls-sni-cert-key" || values.iter().any(has_password)
 }
 
-/// The flags on a command line of `up`, with absolute paths. A usage error is reported later.
-pub fn command_line_flags(root: &Command, args: &[String]) -> Flags {
-    let Some(up) = root.find_subcommand("up") else { return Flags::new() };
-
+/// The flags on a line of `command`, with absolute paths. A usage error is reported later.
+pub(crate) fn command_line_flags(root: &Command, command: &Command, args: &[String]) -> Flags {
     let subcommand = (1..args.len()).find(|index| root.find_subcommand(&args[*index]).is_some());
     let words = args.iter().enumerate().filter(|(index, _)| Some(*index) != subcommand);
-    let parsed = up.clone().ignore_errors(true).try_get_matches_from(words.map(|(_, word)| word));
-    let matches = parsed.unwrap_or_default();
+    let parser = command.clone().ignore_errors(true);
+    let matches = parser.try_get_matches_from(words.map(|(_, word)| word)).unwrap_or_default();
 
     let mut flags = Flags::new();
-    for flag in up.get_arguments() {
+    for flag in command.get_arguments() {
         let id = flag.get_id().as_str();
         if let Ok(Some(raw)) = matches.try_get_raw(id)
             && matches.value_source(id) == Some(ValueSource::CommandLine)
@@ -150,7 +187,7 @@ fn absolute(flag: &Arg, value: &str) -> String {
         _ => text.to_owned(),
     };
 
-    let is_path = flag.get_value_parser().type_id() == std::any::TypeId::of::<std::path::PathBuf>();
+    let is_path = flag.get_value_parser().type_id() == std::any::TypeId::of::<PathBuf>();
     let value_name = flag.get_value_names().and_then(<[_]>::first).map(|it| it.as_str());
     match (value_name, value.split_once(',')) {
         (Some("CERT,KEY[:NAME,…]"), Some((cert, key))) => format!("{},{}", path(cert), path(key)),

@@ -113,7 +113,7 @@ pub struct Completed {
     /// Remarks for standard error about the selected cluster.
     pub hints: Vec<String>,
     pub selection: Selection,
-    /// What `knarr up` has yet to write. Merging writes nothing, as the result may not parse.
+    /// What a start has yet to write. Merging writes nothing, as the result may not parse.
     pub start: Option<Start>,
 }
 
@@ -208,7 +208,7 @@ impl Completed {
         completed.hints.append(&mut selected.hints);
 
         let mut cluster_settings = std::mem::take(&mut selected.settings);
-        if line.top == "up" {
+        if start::remembers(&line) {
             let hints = &mut completed.hints;
             let mut start = Start::new(&line, &selected, cluster_file, caller, hints)?;
             // The cluster remembers the `--config` of an earlier start.

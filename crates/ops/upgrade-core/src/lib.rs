@@ -8,6 +8,7 @@
 extern crate alloc;
 
 pub mod archive;
+pub mod defaults;
 pub mod group;
 pub mod plan;
 pub mod release;

@@ -28,7 +28,11 @@ pub async fn run_with<A: AsRef<OsStr>>(
 }
 
 pub(crate) async fn output(command: Command) -> Result<String, Error> {
-    let ended = knarr_os::exec::run(command, &[], TIMEOUT).await;
+    output_within(command, TIMEOUT).await
+}
+
+pub(crate) async fn output_within(command: Command, limit: Duration) -> Result<String, Error> {
+    let ended = knarr_os::exec::run(command, &[], limit).await;
     let ended = ended.map_err(|error| Error(error.to_string()))?;
     let [stdout, stderr] = [&ended.stdout, &ended.stderr].map(|it| String::from_utf8_lossy(it));
     match stderr.trim() {

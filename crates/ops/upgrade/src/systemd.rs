@@ -1,9 +1,11 @@
 //! Queries and controls the knarr services with `systemctl`.
 
 use std::path::Path;
+use std::time::Duration;
 
 use knarr_upgrade_core::Error;
 use knarr_upgrade_core::service::{PROPERTIES, UNITS, Unit};
+use tokio::process::Command;
 
 use crate::program;
 
@@ -49,5 +51,13 @@ pub async fn request_start(name: &str) -> Result<(), Error> {
 
 /// Stops a unit, and waits until its main process has exited.
 pub async fn stop(name: &str) -> Result<(), Error> {
-    systemctl(&["stop", name]).await.map(drop)
+    stop_within(name, program::TIMEOUT).await
+}
+
+/// As [`stop`], for a unit that may take longer.
+pub async fn stop_within(name: &str, limit: Duration) -> Result<(), Error> {
+    let mut command = Command::new("systemctl");
+    command.args(["stop", name]);
+    let output = program::output_within(command, limit).await;
+    output.map(drop).map_err(|why| Error(format!("`systemctl stop {name}` failed: {why}")))
 }

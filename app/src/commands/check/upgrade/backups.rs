@@ -45,8 +45,7 @@ fn server_settings(data: &Path) -> Result<Values, Fatal> {
     for (name, mut setting) in settings::machine(crate::cli::command()) {
         values.extend(setting.values.pop().map(|value| (name, value.text)));
     }
-    let remembered = Remembered::read(data)?.map(|it| it.all());
-    for (name, mut words) in remembered.map_or_else(|| Remembered::last_flags(data), Ok)? {
+    for (name, mut words) in Remembered::in_effect(data)? {
         values.insert(name, words.pop().unwrap_or_default());
     }
 

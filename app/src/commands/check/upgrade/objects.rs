@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use knarr_api_core::json::text;
 use knarr_backup::history;
 use knarr_ingress_annotations_core as ingress_annotations;
 use knarr_json_core::Value;
@@ -10,6 +11,7 @@ use knarr_process::fatal::Fatal;
 use knarr_schema_core::{content_fields, is_bare_schema};
 use knarr_store::Past;
 use knarr_store::mvcc::KeyRange;
+use knarr_upgrade_core::defaults::internal_service;
 
 use super::field_managers::{lost_managers, scalable_resources};
 
@@ -56,7 +58,7 @@ fn reserved_ports(past: &Past) -> Result<ReservedPorts, Fatal> {
 }
 
 /// The objects under a key prefix that are not encrypted.
-fn objects(past: &Past, prefix: &'static str) -> Result<Vec<Value>, Fatal> {
+pub(super) fn objects(past: &Past, prefix: &'static str) -> Result<Vec<Value>, Fatal> {
     let stored = past.state(&KeyRange::prefix(prefix), past.newest())?.kvs;
     Ok(stored.iter().filter_map(|kv| serde_json::from_slice(&kv.value).ok()).collect())
 }
@@ -79,6 +81,14 @@ pub(crate) fn warnings(data: &Path) -> Result<Vec<String>, Fatal> {
             "ingress" if is_foreign(object) => None,
             _ => check(object, &ports),
         })?);
+    }
+
+    let nodes = objects(&past, "/registry/minions/")?;
+    for service in objects(&past, "/registry/services/specs/")? {
+        let namespace = text(&service, "/metadata/namespace");
+        let name = text(&service, "/metadata/name");
+        let problem = internal_service(&service, &nodes);
+        warnings.extend(problem.map(|problem| format!("service {namespace}/{name}: {problem}")));
     }
 
     let crds = objects(&past, CRDS)?;

@@ -21,7 +21,7 @@ use super::pods::{needs_host_access, pod_of, system_priority_class};
 /// The name of the migration.
 pub const MIGRATION: &str = "record-host-access";
 /// The annotation of `kube-system` that lists the completed migrations.
-const MIGRATIONS: &str = "knarr.io/migrations";
+pub const MIGRATIONS_ANNOTATION: &str = "knarr.io/migrations";
 /// The longest list that is recorded. All annotations of an object share 256 KiB, and a refused
 /// patch would keep the rule off for every namespace.
 const MAX_LIST: usize = 32 << 10;
@@ -59,7 +59,8 @@ struct Usage {
 
 /// Whether the Namespace `kube-system` lists this migration as completed.
 pub fn is_migrated(kube_system: &Value) -> bool {
-    let names = Namespace(kube_system).metadata().annotation(MIGRATIONS).unwrap_or_default();
+    let names =
+        Namespace(kube_system).metadata().annotation(MIGRATIONS_ANNOTATION).unwrap_or_default();
     names.split(',').any(|name| name.trim() == MIGRATION)
 }
 

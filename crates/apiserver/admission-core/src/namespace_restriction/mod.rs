@@ -26,7 +26,7 @@ mod migration;
 mod namespaces;
 mod pods;
 
-pub use migration::{MIGRATION, RESOURCES, is_migrated, record_host_access};
+pub use migration::{MIGRATION, MIGRATIONS_ANNOTATION, RESOURCES, is_migrated, record_host_access};
 pub use namespaces::settings;
 
 /// The plugin's name in `--disable-admission-plugins`.

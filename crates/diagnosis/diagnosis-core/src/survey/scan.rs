@@ -19,8 +19,8 @@ use crate::error::DiagnosisError;
 use crate::object::{metadata, singular};
 use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS};
 use crate::{
-    CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, backups, helm, items, node, node_paths, pod,
-    readiness,
+    CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, helm, items, node, node_paths, pod, readiness,
+    server_status,
 };
 
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
@@ -199,7 +199,7 @@ impl<'a> Scan<'a> {
             }
         }
         if self.selector.is_empty() && self.namespace.is_empty() {
-            for finding in backups::problems(self.cluster) {
+            for finding in server_status::problems(self.cluster) {
                 self.survey.add_finding(&finding, "configmaps", &finding.objects, None);
             }
         }

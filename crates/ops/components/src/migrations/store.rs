@@ -11,8 +11,10 @@ use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_apiserver::Server;
 use knarr_apiserver_core::Config;
 use knarr_apiserver_core::bootstrap::Scope;
+use knarr_apiserver_core::namespace_restriction::MIGRATIONS_ANNOTATION as ANNOTATION;
 use knarr_client::discovery::is_unserved;
 use knarr_client::{Client, PatchType};
+use knarr_diagnosis_core::server_status::{MIGRATION, UNMIGRATED};
 use knarr_json_core::{Value, json};
 use knarr_process::fatal::Fatal;
 use knarr_store::Store;
@@ -22,9 +24,9 @@ use tracing::{info, warn};
 use super::{MIGRATIONS, Migration, Step};
 use crate::cluster_version::servers;
 use crate::control_plane::bootstrap_client;
+use crate::server_status;
 
 pub(super) const NAMESPACES: Resource = Resource::new("v1", "namespaces");
-const ANNOTATION: &str = "knarr.io/migrations";
 const RECORD_KEY: &[u8] = b"/registry/namespaces/kube-system";
 /// How often the record's revision is read, which costs no IO, and a held-back step is retried.
 const POLL: Duration = Duration::from_secs(2);
@@ -68,7 +70,8 @@ pub(crate) async fn start(server: &Arc<Server>, is_new: bool) -> impl Future<Out
 
 async fn follow(server: Weak<Server>) {
     let mut complete_at = None;
-    let mut logged = String::new();
+    let mut logged = None;
+    let mut published = None;
 
     loop {
         tokio::time::sleep(POLL).await;
@@ -78,12 +81,21 @@ async fn follow(server: Weak<Server>) {
             continue;
         }
 
-        match migrate(&server, Wait::ForServers).await {
-            Ok(()) => complete_at = revision,
-            Err(Fatal(why)) if why != logged => {
-                warn!("{why}");
-                logged = why;
-            }
+        let obstacle = migrate(&server, Wait::ForServers).await.err().map(|Fatal(why)| why);
+        let is_new = obstacle != logged;
+        if is_new && let Some(why) = &obstacle {
+            warn!("{why}");
+        }
+        logged.clone_from(&obstacle);
+
+        // Its end is always published, because an in-place restore may have brought a reason back.
+        if obstacle.is_some() && obstacle == published {
+            continue;
+        }
+        match server_status::set(&bootstrap_client(server), MIGRATION, obstacle.as_deref()).await {
+            Ok(()) if obstacle.is_none() => (published, complete_at) = (None, revision),
+            Ok(()) => published = obstacle,
+            Err(error) if is_new => warn!(%error, "failed to publish a migration; will retry"),
             Err(_) => {}
         }
     }
@@ -136,14 +148,23 @@ async fn run(client: &Client, config: &Config, step: &StoreStep) -> Result<usize
     }
 
     let writes = (step.plan)(config, &objects);
+    let mut refusals = Vec::new();
     for Write { resource, key, patch } in &writes {
         match client.patch(*resource, key, "", PatchType::Merge, patch).await {
             // Waiting for one object would keep the step from taking effect for all others.
             Err(error) if error.is(Reason::Forbidden) || error.is(Reason::Invalid) => {
                 warn!(object = %key, %patch, %error, "failed to migrate; apply the patch");
+                refusals.push(format!("{} {key}: {error}", resource.plural));
             }
             Err(error) if !error.is(Reason::NotFound) => return Err(error.into()),
             _ => {}
+        }
+    }
+
+    if !refusals.is_empty() {
+        let text = format!("a migration could not change {}", refusals.join("; "));
+        if let Err(error) = server_status::set(client, UNMIGRATED, Some(&text)).await {
+            warn!(%error, "failed to publish the objects that were not migrated");
         }
     }
     Ok(writes.len())

@@ -270,10 +270,6 @@ fn add_for_command(
         selected.settings = super::with_current_names(std::mem::take(&mut selected.settings));
     }
 
-    if command == "backup" && !line.given.values.contains_key("volumes-only") {
-        selected.hints.extend(super::start::missing_from_backup(line.root, &selected.data_dir));
-    }
-
     // As in kind, `delete cluster` does not ask about a cluster that `create cluster` made.
     if command == "reset" && line.given.values.contains_key("kind-syntax") {
         skip_confirmation_if_disposable(selected, line, is_meant);

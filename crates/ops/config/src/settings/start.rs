@@ -1,5 +1,5 @@
-//! The settings that `knarr up` takes from its cluster: remembered flags, kind's or k3d's file, and
-//! allocated ports and ranges.
+//! The settings that a start takes from its cluster: remembered flags and, for `knarr up`, kind's
+//! or k3d's file and allocated ports and ranges.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::local::UpFlags;
 use crate::named_clusters::{Caller, KIND_MARKER};
 use crate::remembered::{self, Flags, ONE_OFF, Remembered, is_secret};
 
-/// Flags that a server needs only for its first start.
+/// Flags that a server or an agent needs only for its first start.
 const JOINING: [&str; 3] = ["join", "token", "token-file"];
 
 /// The plan for one start.
@@ -42,24 +42,30 @@ impl Start {
         hints: &mut Vec<String>,
     ) -> Result<Self, Fatal> {
         let data_dir = std::path::absolute(&selected.data_dir)?;
-        let mut given = remembered::command_line_flags(line.root, line.args);
-        let mut state = match Remembered::read(&data_dir)? {
-            Some(state) => state,
-            None => first_state(&given, selected, file.is_some(), caller)?,
-        };
+        let mut given = remembered::command_line_flags(line.root, line.command, line.args);
+
+        // `--config` is remembered only for a regular file that is not a cluster file.
+        let is_pipe = |values: &Vec<String>| !values.iter().all(|it| Path::new(it).is_file());
+        if file.is_some() || given.get("config").is_some_and(is_pipe) {
+            given.remove("config");
+        }
+
+        let is_up = line.top == "up";
+        let file = file.filter(|_| is_up);
+        let mut state = stored_state(line, &given, selected, file.is_some(), caller)?;
         if state.is_plain && file.is_some() {
             let message = "the default cluster exists, and a cluster file would change it for \
                            good: set --name for a new cluster";
             return Err(Fatal(message.to_owned()));
         }
 
-        let is_plain = state.is_plain;
+        let is_plain = state.is_plain || !is_up;
         let is_unit = is_plain && caller.is_service;
         if is_unit {
             state.from_unit.clear();
         }
         forget(line.command, given.get("forget").map_or(&[], Vec::as_slice), &mut state, hints)?;
-        if file.is_none() {
+        if is_up && file.is_none() {
             require_kind_settings(&data_dir, &state)?;
         }
 
@@ -79,6 +85,10 @@ impl Start {
         effective_flags.retain(|name, _| is_unset(name) || (name == "config" && file.is_some()));
         // A file that was tried by hand must not replace the machine's.
         effective_flags.retain(|name, _| !(is_unit && name == "config"));
+        // `knarr server` leaves the flags of the node to the next `knarr up`.
+        let up = line.root.find_subcommand("up");
+        effective_flags
+            .retain(|name, _| line.takes(name) || up.and_then(|up| flag(up, name)).is_none());
         hints.extend(describe(line.command, &effective_flags)?);
 
         if let Some(mut file) = file {
@@ -92,25 +102,7 @@ impl Start {
             start.registries = file.translation.registries;
         }
 
-        // `--config` is remembered only for a regular file that is not a cluster file.
-        let is_pipe = |values: &Vec<String>| !values.iter().all(|it| Path::new(it).is_file());
-        if start.cluster_file.is_some() || given.get("config").is_some_and(is_pipe) {
-            given.remove("config");
-        }
-
-        if is_unit {
-            state.flags.retain(|name, _| !given.contains_key(name));
-            state.from_unit = given;
-        } else {
-            state.flags.extend(given);
-        }
-        state.retain(|name, _| !ONE_OFF.contains(&name) && !(is_plain && JOINING.contains(&name)));
-
-        let secrets = state.all().into_iter().filter(|(name, values)| is_secret(name, values));
-        for (name, _) in secrets.filter(|_| !is_unit) {
-            hints.push(format!("--{name} is not remembered: it may be secret"));
-        }
-        state.retain(|name, values| !is_secret(name, values));
+        record(&mut state, given, is_plain, is_unit, hints);
         Ok(Self { remembered: state, flags: effective_flags, ..start })
     }
 
@@ -126,7 +118,8 @@ impl Start {
         selected: &Selected,
         files: &Settings,
     ) -> Result<Settings, Fatal> {
-        self.allocator = selected.allocations.clone().map(|(cluster, dir)| {
+        let allocations = selected.allocations.clone().filter(|_| line.top == "up");
+        self.allocator = allocations.map(|(cluster, dir)| {
             let fixed = self.fixed_flags(line, files, cluster.name.as_deref());
             Allocator { cluster, dir, fixed }
         });
@@ -184,6 +177,57 @@ impl Start {
     }
 }
 
+/// Whether a command remembers its flags. A child node gets all of them from its parent.
+pub(super) fn remembers(line: &Line<'_>) -> bool {
+    ["up", "server", "agent"].contains(&line.top)
+        && !line.given.values.contains_key("end-with-stdin")
+}
+
+fn stored_state(
+    line: &Line<'_>,
+    given: &Flags,
+    selected: &Selected,
+    has_file: bool,
+    caller: &Caller,
+) -> Result<Remembered, Fatal> {
+    if line.top == "agent" {
+        let root = selected.selection.root_dir.as_deref().unwrap_or("/");
+        return Remembered::of_agent(Path::new(root));
+    }
+
+    match Remembered::read(&selected.data_dir)? {
+        // A restore, or `knarr server`, may have written it for a named or rootless cluster.
+        Some(state) if selected.allocations.is_some() => {
+            Ok(Remembered { is_plain: false, ..state })
+        }
+        Some(state) => Ok(state),
+        None => first_state(given, selected, has_file, caller),
+    }
+}
+
+/// Adds the flags of this start, except those that are never remembered.
+fn record(
+    state: &mut Remembered,
+    given: Flags,
+    is_plain: bool,
+    is_unit: bool,
+    hints: &mut Vec<String>,
+) {
+    if is_unit {
+        state.flags.retain(|name, _| !given.contains_key(name));
+        state.from_unit = given;
+    } else {
+        state.flags.extend(given);
+    }
+    state.retain(|name, _| !ONE_OFF.contains(&name) && !(is_plain && JOINING.contains(&name)));
+
+    let secrets = state.all().into_iter().filter(|(name, values)| is_secret(name, values));
+    for (name, _) in secrets.filter(|_| !is_unit) {
+        hints.push(format!("--{name} is not remembered: it may be secret"));
+    }
+    state.retain(|name, values| !is_secret(name, values));
+}
+
 /// The state of a cluster that has remembered nothing so far.
 fn first_state(
     given: &Flags,
@@ -222,7 +266,7 @@ fn has_run(data_dir: &Path) -> bool {
 }
 
 fn forget(
-    up: &Command,
+    command: &Command,
     names: &[String],
     state: &mut Remembered,
     hints: &mut Vec<String>,
@@ -230,7 +274,8 @@ fn forget(
     let remembered_flags = state.all();
     for name in names.iter().map(|name| name.trim_start_matches('-')) {
         if name != "all" && !remembered_flags.contains_key(name) {
-            flag(up, name).ok_or_else(|| Fatal(format!("--forget: there is no flag --{name}")))?;
+            flag(command, name)
+                .ok_or_else(|| Fatal(format!("--forget: there is no flag --{name}")))?;
             hints.push(format!("--forget has no effect on --{name}, which is not remembered"));
         }
 
@@ -240,8 +285,8 @@ fn forget(
 }
 
 /// A flag's values as it takes them on a command line.
-fn words(up: &Command, name: &str, values: &[String]) -> Vec<String> {
-    let single = flag(up, name).filter(|flag| !matches!(flag.get_action(), ArgAction::Append));
+fn words(command: &Command, name: &str, values: &[String]) -> Vec<String> {
+    let single = flag(command, name).filter(|flag| !matches!(flag.get_action(), ArgAction::Append));
     match single.and_then(|flag| flag.get_value_delimiter()) {
         _ if values.is_empty() => vec![NO_VALUE.to_owned()],
         Some(delimiter) => vec![values.join(&delimiter.to_string())],
@@ -250,32 +295,22 @@ fn words(up: &Command, name: &str, values: &[String]) -> Vec<String> {
 }
 
 /// Remembered flags as the words of a command line.
-fn command_line(up: &Command, used: &Flags) -> Result<Vec<String>, Fatal> {
+fn command_line(command: &Command, used: &Flags) -> Result<Vec<String>, Fatal> {
     let mut args = Vec::new();
     for (name, values) in used {
-        let flag = flag(up, name).ok_or_else(|| {
+        let flag = flag(command, name).ok_or_else(|| {
             Fatal(format!("this version lacks the remembered flag --{name}: add --forget {name}"))
         })?;
-        args.extend(words(up, name, values).iter().filter_map(|it| format_flag(flag, name, it)));
+        args.extend(
+            words(command, name, values).iter().filter_map(|it| format_flag(flag, name, it)),
+        );
     }
     Ok(args)
 }
 
-/// The hint of `knarr backup` about the remembered flags, if there are any.
-pub(super) fn missing_from_backup(root: &Command, data_dir: &Path) -> Option<String> {
-    let up = root.find_subcommand("up")?;
-    let state = Remembered::read(data_dir).transpose()?;
-    let advice = match state.and_then(|state| command_line(up, &state.all())) {
-        Ok(args) if args.is_empty() => return None,
-        Ok(args) => format!("after a restore, start it with {}", args.join(" ")),
-        Err(Fatal(error)) => error,
-    };
-    Some(format!("the cluster's remembered flags are not in the backup; {advice}"))
-}
-
 /// The hint about the remembered flags that a start uses.
-fn describe(up: &Command, used: &Flags) -> Result<Option<String>, Fatal> {
-    let args = command_line(up, used)?;
+fn describe(command: &Command, used: &Flags) -> Result<Option<String>, Fatal> {
+    let args = command_line(command, used)?;
     let hint = format!("using the remembered flags {} (--forget FLAG drops one)", args.join(" "));
     Ok((!args.is_empty()).then_some(hint))
 }
@@ -357,6 +392,52 @@ mod tests {
         assert_eq!(by_hand(""), "--max-pods=8 --nodes=2 --selinux");
         assert_eq!(by_unit(""), "--selinux");
         assert_eq!(by_hand(""), "--selinux");
+    }
+
+    #[test]
+    fn server_and_agent_in_one_directory_remember_their_own_flags() {
+        let base = tempfile::tempdir().unwrap();
+        let root = base.path();
+        let data = root.join("var/lib/knarr");
+        fs::create_dir_all(&data).unwrap();
+        let added = |command: &str, flags: &str| {
+            let place = match command {
+                "agent" => format!("--root-dir={}", root.display()),
+                _ => format!("--data-dir={}", data.display()),
+            };
+            let line = format!("{command} {place} {flags}");
+            let completed = complete(&line, &caller(root, Owner::Root)).unwrap();
+            knarr::check_arguments(&completed.args).unwrap();
+
+            let state = completed.start.unwrap().remembered;
+            match command {
+                "agent" => state.write_for_agent(root).unwrap(),
+                _ => state.write(&data).unwrap(),
+            }
+            let added = completed.args[2..].iter().take_while(|arg| **arg != place);
+            added.cloned().collect::<Vec<_>>().join(" ")
+        };
+
+        added("up", "--max-pods 7");
+        added("server", "--anonymous-auth=false --join https://192.0.2.1:6443");
+        added("agent", "--server https://192.0.2.1:6443 --token-file /t --wireguard");
+
+        assert_eq!(added("server", ""), "--anonymous-auth=false");
+        assert_eq!(added("agent", ""), "--server=https://192.0.2.1:6443 --wireguard");
+        assert_eq!(added("agent", "--forget wireguard"), "--server=https://192.0.2.1:6443");
+        assert_eq!(added("server", "--forget anonymous-auth"), "");
+        assert_eq!(added("up", ""), "--max-pods=7");
+    }
+
+    #[test]
+    fn restored_flags_outlast_the_starts_of_a_unit() {
+        let base = tempfile::tempdir().unwrap();
+        let dir = base.path().join("root/knarr");
+        fs::create_dir_all(&dir).unwrap();
+        start_as_unit(base.path(), "--max-pods 7");
+
+        Remembered::restored(Remembered::in_effect(&dir).unwrap()).write(&dir).unwrap();
+        assert_eq!(start_as_unit(base.path(), "").0, "--max-pods=7");
     }
 
     #[test]

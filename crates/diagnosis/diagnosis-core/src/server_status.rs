@@ -1,5 +1,5 @@
-//! Reports failing scheduled backups, and a restored copy that holds back. The servers publish both
-//! in one ConfigMap.
+//! Reports what the servers publish in one ConfigMap: failing scheduled backups, a restored copy
+//! that holds back, and incomplete migrations of the store.
 
 use alloc::format;
 use alloc::string::String;
@@ -13,9 +13,13 @@ use crate::{Answer, CONFIG_MAPS, Code, Finding, Object, Snapshot};
 /// The ConfigMap's namespace.
 pub const NAMESPACE: &str = "kube-system";
 /// The ConfigMap's name.
-pub const NAME: &str = "knarr-backup-status";
+pub const NAME: &str = "knarr-server-status";
 /// The key with the address of the cluster that this one is a restored copy of, while that answers.
 pub const ORIGINAL: &str = "original";
+/// The key with the reason why a migration waits or fails.
+pub const MIGRATION: &str = "migration";
+/// The key with the writes of a migration that were refused. The administrator removes it.
+pub const UNMIGRATED: &str = "unmigrated";
 const FAILURE: &str = "failure.";
 
 /// The key with the failure of a server's last scheduled backup.
@@ -32,6 +36,8 @@ pub(crate) fn problems(cluster: &Snapshot) -> Vec<Finding> {
 
     let findings = pairs(status.data()).filter_map(|(key, text)| match key {
         ORIGINAL => Some(restored_copy(text)),
+        MIGRATION => Some(incomplete_migration(text)),
+        UNMIGRATED => Some(unmigrated_objects(text)),
         _ => Some(failure(key.strip_prefix(FAILURE)?, text)),
     });
     findings.map(|finding| finding.about(status.reference())).collect()
@@ -47,6 +53,20 @@ pub(crate) fn restored_copy(original: &str) -> Finding {
         "to take over, stop the other cluster's servers with `knarr down --stop-containers`; after \
          a drill, remove this copy",
     )
+}
+
+fn incomplete_migration(why: &str) -> Finding {
+    Finding::new(Code::MigrationIncomplete, why).remedy(
+        "start and upgrade all servers, remove lost ones with `knarr sites remove`, or remove the \
+         error's cause; the servers then complete it",
+    )
+}
+
+fn unmigrated_objects(refusals: &str) -> Finding {
+    Finding::new(Code::MigrationIncomplete, refusals).remedy(format!(
+        "apply the patches in the servers' logs with `kubectl patch`, and then remove the key \
+         {UNMIGRATED} from the ConfigMap"
+    ))
 }
 
 fn failure(server: &str, why: &str) -> Finding {

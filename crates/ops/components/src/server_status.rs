@@ -1,17 +1,17 @@
-//! Publishes the problems of backups and restores in a ConfigMap, where `knarr why` reads them.
-//! It has a key for each problem, and does not exist before the first.
+//! Publishes the problems of backups, restores and migrations in a ConfigMap, where `knarr why`
+//! reads them. It has a key for each problem, and does not exist before the first.
 
 use std::time::Duration;
 
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::{Client, ClientError, PatchType};
-use knarr_diagnosis_core::backups::{NAME, NAMESPACE, failure_key};
+use knarr_diagnosis_core::server_status::{NAME, NAMESPACE, failure_key};
 use knarr_json_core::json;
 use tokio::sync::watch;
 use tracing::warn;
 
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
-/// The most bytes of a failure's text.
+/// The most bytes of a value.
 const MAX_TEXT: usize = 2048;
 const RETRY: Duration = Duration::from_secs(10);
 
@@ -21,6 +21,7 @@ pub(crate) async fn set(
     key: &str,
     value: Option<&str>,
 ) -> Result<(), ClientError> {
+    let value = value.map(|text| &text[..text.floor_char_boundary(MAX_TEXT)]);
     let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": NAME},
         "data": {key: value}});
 
@@ -43,8 +44,7 @@ pub(crate) async fn publish_failures(
     let key = failure_key(&server);
     while failures.changed().await.is_ok() {
         let failure = failures.borrow_and_update().clone();
-        let text = failure.as_deref().map(|text| &text[..text.floor_char_boundary(MAX_TEXT)]);
-        if let Err(error) = set(&client, &key, text).await {
+        if let Err(error) = set(&client, &key, failure.as_deref()).await {
             warn!(%error, "failed to publish the outcome of a backup; will retry");
             tokio::time::sleep(RETRY).await;
             failures.mark_changed();
