@@ -300,7 +300,7 @@ fn member_keeps_its_site_and_name_without_the_flag() {
 
         // The second start is like the first one after an upgrade.
         for _ in 0..2 {
-            let mut server = start("");
+            let mut server = start("--forget site");
             sites_say(machine, 0, "north   north    voter");
             server.end(Signal::TERM);
             fs::remove_file(machine.path("s0/site")).ok();
