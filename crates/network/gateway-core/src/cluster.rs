@@ -33,6 +33,7 @@ use crate::objects::{Metadata, Objects};
 use crate::route_rules::is_framing;
 use crate::router::{Port, Protocol};
 use crate::secret::{Credentials, HasCertificate, ReadKeyPair, Secret};
+use crate::service_restrictions::ServiceRestrictions;
 use crate::sets::TakenSets;
 
 /// A watched kind. Each sorts after the kinds that it depends on.
@@ -316,6 +317,7 @@ pub(crate) struct Cluster<C> {
     read_key_pair: ReadKeyPair<C>,
     has_certificate: HasCertificate,
     pub(crate) services: Services,
+    pub(crate) service_restrictions: Objects<ServiceRestrictions>,
     pub(crate) secrets: Objects<Secret<C>>,
     pub(crate) credentials: Objects<Credentials>,
     pub(crate) config_maps: Objects<ConfigData>,
@@ -370,6 +372,7 @@ impl<C: Clone + PartialEq> Cluster<C> {
             read_key_pair,
             has_certificate,
             services,
+            service_restrictions: Objects::default(),
             secrets,
             credentials: Objects::default(),
             config_maps,
@@ -401,10 +404,15 @@ impl<C: Clone + PartialEq> Cluster<C> {
         let read_key_pair = self.read_key_pair;
         let has_certificate = self.has_certificate;
         match kind {
-            Kind::Service | Kind::EndpointSlice => {
-                let resource =
-                    if kind == Kind::Service { Services::SERVICES } else { Services::SLICES };
-                Ok(self.services.apply(resource, change)?.into_iter().collect())
+            Kind::Service => {
+                let mut keys = self.service_restrictions.apply(change, ServiceRestrictions::new)?;
+                keys.extend(self.services.apply(Services::SERVICES, change)?);
+                keys.sort();
+                keys.dedup();
+                Ok(keys)
+            }
+            Kind::EndpointSlice => {
+                Ok(self.services.apply(Services::SLICES, change)?.into_iter().collect())
             }
             Kind::Secret => self.secrets.apply(change, |raw| Secret::new(raw, read_key_pair)),
             Kind::Credentials => {

@@ -58,6 +58,7 @@ mod router;
 mod routes;
 mod rule;
 mod secret;
+mod service_restrictions;
 mod sets;
 mod shards;
 mod shared_hosts;

@@ -73,6 +73,29 @@ fn ingress_that_relies_on_a_restriction_in_the_config_map_of_nginx_is_refused() 
 }
 
 #[test]
+fn ingress_whose_service_has_a_restriction_of_haproxy_is_refused() {
+    let mut ignoring = ingress("ignoring", &["/"], &[]);
+    ignoring["annotations"] = json!({"network.knarr.io/ignore-annotations": "*"});
+    let mut world = world_of(&[("a", ingress("open", &["/"], &[])), ("a", ignoring)]);
+    let served = format!("=> {SERVED}\n");
+    let service = |domain: &str| {
+        let metadata = format!("{{annotations: {{{domain}/allow-list: 192.0.2.0/24}}}}");
+        format!("service a/web {{metadata: {metadata}, spec: {{ports: []}}}}")
+    };
+
+    world.line(&service("nginx.org"));
+    assert_eq!(world.line("GET http://open/"), served);
+
+    let statuses = world.line(&service("haproxy.org"));
+    assert!(statuses.contains("does not enforce haproxy.org/allow-list"), "{statuses}");
+    assert!(world.line("GET http://open/").contains("503"));
+    assert_eq!(world.line("GET http://ignoring/"), served);
+
+    world.line(&service("nginx.org"));
+    assert_eq!(world.line("GET http://open/"), served);
+}
+
+#[test]
 fn credentials_are_not_asked_for_over_http_where_the_host_has_tls() {
     let basic = [("auth-type", "basic"), ("auth-secret", "users")];
     let external = [("auth-url", "http://sso/auth")];

@@ -144,6 +144,13 @@ impl Ingress {
         self.spec.rules.iter().map(|rule| &*rule.host)
     }
 
+    /// The names of its backend Services.
+    fn services(&self) -> BTreeSet<&str> {
+        let paths = self.spec.rules.iter().flat_map(|rule| &rule.http.paths);
+        let backends = paths.map(|path| &path.backend).chain(&self.spec.default_backend);
+        backends.filter_map(|backend| Some(backend.service.as_ref()?.name.as_str())).collect()
+    }
+
     /// The Ingress's claims on hostnames and ports.
     pub(crate) fn offer<C: Clone + PartialEq>(
         &self,

@@ -3,6 +3,7 @@
 //! Invariant: an Ingress reaches another namespace only with a ReferenceGrant, and an address
 //! outside the cluster only within [`Config::external_ranges`].
 
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
@@ -76,6 +77,20 @@ impl<'a, C: Clone + PartialEq> Lookup<'a, C> {
         for (key, map) in maps.filter(|(_, map)| !map.restrictions.is_empty()) {
             self.offer.references.insert((Kind::ConfigMap, key.clone()));
             causes.extend(map.restrictions.iter().filter_map(|it| it.refusal(annotation)));
+        }
+        causes
+    }
+
+    /// Why the Ingress would lose a restriction of one of these backend Services.
+    pub(super) fn restricted_backends(&mut self, names: BTreeSet<&str>) -> Vec<String> {
+        let mut causes = Vec::new();
+        for name in names {
+            let key = Key::new(&self.metadata.namespace, name);
+            let restrictions = self.cluster.service_restrictions.get(&key);
+            if let Some(cause) = restrictions.and_then(|it| it.refusal(&key, self.metadata)) {
+                causes.push(cause);
+                self.offer.references.insert((Kind::Service, key));
+            }
         }
         causes
     }

@@ -76,6 +76,7 @@ impl<'a> Rules<'a> {
             None
         });
         errors.extend(lookup.lost_restrictions(ingress.class()));
+        errors.extend(lookup.restricted_backends(ingress.services()));
         if ingress.has_too_many_hosts() {
             errors.push("its rules times its TLS hosts exceed 4096 × 4096; split it".into());
         }

@@ -91,6 +91,7 @@ fn object(kind: Kind, name: &str, rest: &str) -> Value {
             json!({"metadata": {"annotations": {SHARED_HOSTS: rest}}})
         }
         Kind::Namespace => json!({"metadata": {"labels": yaml()}}),
+        Kind::Service if rest.starts_with("{metadata:") => yaml(),
         Kind::Service if rest.starts_with('{') => json!({"spec": yaml()}),
         Kind::Service => json!({"spec": {"ports": yaml()}}),
         Kind::EndpointSlice => {
