@@ -320,10 +320,18 @@ pub(crate) fn prepare_claim(tree: &mut Value, live: Option<&Value>) {
         spec.remove("dataSourceRef");
     }
 
+    // Upstream drops a snapshot without its group too, and the volume then starts empty. Here it
+    // stays, so that validation refuses it.
+    let is_mistake = |source: &Value| {
+        live.is_none() && source["kind"] == "VolumeSnapshot" && text(source, "/apiGroup").is_empty()
+    };
+
     let source = spec.get("dataSource").cloned();
     let reference = spec.get("dataSourceRef").cloned();
     match (source, reference) {
-        (Some(source), None) if had_source || is_claim_or_snapshot(&source) => {
+        (Some(source), None)
+            if had_source || is_claim_or_snapshot(&source) || is_mistake(&source) =>
+        {
             spec.insert("dataSourceRef".to_owned(), source);
         }
         (Some(_), None) => {
