@@ -41,7 +41,11 @@ fn configured_image(machine: &Machine) -> PathBuf {
 }
 
 fn replay_controllers(machine: &Machine, pattern: &str) {
-    let _server = machine.server();
+    // Upstream has no gateway, whose ports a Pod could not have.
+    let server =
+        machine.start("server @data @kubeconfig --bind-address 127.0.0.1 --disable gateway");
+    server.line("Ready", |line| line.starts_with("Ready"));
+    machine.wait("namespace/default", "create");
     play(machine, "controllers.py", "replay", pattern, &[]);
 }
 

@@ -92,7 +92,14 @@ fn writer(more: &str) -> String {
 fn tenant_that_outgrows_its_claim_is_stopped_alone_and_can_free_the_space() {
     alone(|machine| {
         mount_disk(machine, "root/var/lib");
-        let _up = up_with_default_thresholds(machine);
+        // containerd's images are on the host's disk, whose free space must not matter.
+        let _up = if machine.is_on_containerd() {
+            let up = machine.start(&format!("{UP} --eviction-hard nodefs.available<15%"));
+            up.line("Ready", |line| line.starts_with("Ready"));
+            up
+        } else {
+            up_with_default_thresholds(machine)
+        };
         machine.import("busybox");
         machine.apply(&pod("bystander", "", "head -c 4m /dev/zero > /data/file"));
         machine.wait("pod/bystander", "condition=Ready");

@@ -139,6 +139,33 @@ fn snapshot_outlives_its_claim_and_is_restored_on_its_node() {
 }
 
 #[test]
+fn snapshot_comes_back_with_its_namespace() {
+    alone(|machine| {
+        let up = machine.start(&format!("{UP} {THRESHOLD}"));
+        up.line("Ready", |line| line.starts_with("Ready"));
+        machine.import("busybox");
+        machine.kubectl("create namespace shop");
+        machine.kubectl("config set-context --current --namespace shop");
+
+        machine.apply(&claim("data", None));
+        run(machine, &pod("db", &["data"]));
+        machine.kubectl("exec db -- touch /data/before");
+        machine.apply(&snapshot("first", "data"));
+        wait_until_ready(machine, "first");
+        machine.kubectl("exec db -- touch /data/after");
+
+        machine.kubectl("delete namespace shop");
+        machine.knarr("undo namespace/shop --yes @kubeconfig").success();
+        wait_until_ready(machine, "first");
+        assert!(!machine.kubectl("get volumesnapshotcontents -o yaml").contains("kept-until"));
+
+        machine.apply(&claim("copy", Some("first")));
+        run(machine, &pod("reader", &["copy"]));
+        assert_eq!(machine.kubectl("exec reader -- ls /copy").trim(), "before");
+    });
+}
+
+#[test]
 fn crd_of_the_same_name_takes_over_the_snapshots() {
     const CRDS: &str =
         include_str!("../../crates/apiserver/apiserver-context-core/data/volume-snapshots.json");

@@ -436,6 +436,12 @@ fn volume_on_another_disk_is_cloned_and_deleted() {
 
         let cloned = format!("{modes}, dataSource: {{kind: PersistentVolumeClaim, name: source}}");
         machine.apply(&claim_and_pod("clone", &cloned));
+        if machine.is_on_containerd() {
+            events
+                .line("that the source cannot be paused", |line| line.contains("stop them first"));
+            assert_eq!(machine.value("pvc/clone", ".status.phase"), "Pending");
+            machine.kubectl("delete pod source");
+        }
         machine.wait("pod/clone", "condition=Ready");
         let seen = machine.kubectl_with("exec -i clone -- sh", "cat /data/a; readlink /data/b");
         assert_eq!(seen, "text\n/etc\n");
@@ -494,7 +500,9 @@ fn reset_keeps_backups_and_retained_volumes_until_a_purge() {
             [retained, deleted].map(|it| machine.path("root/var/lib/knarr/volumes").join(it));
         fs::write(retained.join("rows"), "42").unwrap();
         fs::create_dir_all(machine.path("data/backups")).unwrap();
-        machine.knarr("backup @data/backups/first @data @root").success();
+        // containerd cannot pause the Pods, so the copies of their volumes would count as torn.
+        let scope = if machine.is_on_containerd() { "--no-volumes" } else { "" };
+        machine.knarr(&format!("backup {scope} @data/backups/first @data @root")).success();
 
         let preview = machine.knarr("reset --dry-run @data @root").success();
         assert!(preview.contains(" 1 local volume "), "{preview}");

@@ -100,7 +100,10 @@ fn service_is_upgraded_or_rolled_back_while_its_pod_keeps_running() {
     alone(|machine| {
         let host = Host::boot(machine, &[("knarr", "")]);
         machine.import("busybox");
-        machine.kubectl("run pod --image busybox:1 --image-pull-policy Never -- sleep 1000");
+        // `sleep` ignores SIGTERM, so `down --stop-containers` takes the whole grace period.
+        let grace = r#"--overrides {"spec":{"terminationGracePeriodSeconds":1}}"#;
+        let image = "--image busybox:1 --image-pull-policy Never";
+        machine.kubectl(&format!("run pod {image} {grace} -- sleep 1000"));
         machine.wait("pod/pod", "condition=Ready");
         let id = machine.value("pod/pod", ".status.containerStatuses[0].containerID");
         let process = machine.container_process(&id);
