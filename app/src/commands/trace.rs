@@ -13,7 +13,8 @@ use crate::commands::why::DiagnosisFlags;
 pub(crate) struct TraceFlags {
     /// Source: pod/NAME, a workload such as deploy/NAME, ingress/NAME, node/NAME or host.
     ///
-    /// Use pod/NAMESPACE/NAME for another namespace. A destination alone is traced from the host.
+    /// Use pod/NAMESPACE/NAME for another namespace, and an IP address for a machine outside the
+    /// cluster. A destination alone is traced from the host.
     #[arg(value_name = "FROM")]
     pub(crate) from: String,
     /// Destination: service/NAME:PORT, pod/NAME:PORT, HOST:PORT or a URL.

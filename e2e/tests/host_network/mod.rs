@@ -3,6 +3,7 @@
 //! The periodic comparison is set to an hour, so every repair here follows a notification or the
 //! poll of sysctls.
 
+mod exposure;
 mod software;
 
 use std::io::Write;
@@ -164,8 +165,8 @@ fn tables_are_restored_after_a_firewall_reload() {
             assert!(client.reaches("198.51.100.10", 81) && !client.reaches(&closed.ip, 80));
             let repairs = || up.output().matches("restored nftables table").count();
             // A ruleset flush skips the tables that a process owns.
-            let is_owned =
-                |table: &&str| table.contains("knarr-dns-") || table.ends_with("-policies");
+            let owned = ["knarr-dns-", "-policies", "-exposure"];
+            let is_owned = |table: &&str| owned.iter().any(|name| table.contains(name));
             let flushed = before.lines().filter(|table| !is_owned(table)).count();
             eventually(PATIENCE, "each repair is logged once", || repairs() == round * flushed);
         }
@@ -405,11 +406,12 @@ fn beside_docker(machine: &Machine, variant: &str) {
     let up = start(machine, "", None);
     let [a, b] = ["a", "b"].map(|name| Pod::start(machine, name));
     a.until_connected(&b);
-    up.until_output(&format!("FORWARD of ip6tables-{variant}"), 1);
+    up.until_output(&format!("FORWARD of ip6tables-{variant}"), 2);
     let added = rules();
     let added: Vec<&str> = added.lines().filter(|line| !dockers.contains(line)).collect();
-    assert_eq!(added.len(), 4, "{added:?}");
-    assert!(added.iter().all(|rule| rule.ends_with(&format!(" {}+ -j ACCEPT", &a.link()[..6]))));
+    assert_eq!(added.len(), 6, "{added:?}");
+    let own = [format!(" {}+ -j ACCEPT", &a.link()[..6]), "0x2000/0x2000 -j ACCEPT".into()];
+    assert!(added.iter().all(|rule| own.iter().any(|end| rule.ends_with(end))), "{added:?}");
 
     // An administrator's rules still count.
     sh(&format!("iptables-{variant} -A DOCKER-USER -d {} -j DROP", b.ip));

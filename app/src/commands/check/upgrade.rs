@@ -3,6 +3,7 @@
 mod backups;
 mod claims;
 mod field_managers;
+mod firewall;
 mod objects;
 mod transit;
 
@@ -25,8 +26,11 @@ type Check = fn(&InstanceFlags) -> Result<Vec<String>, Fatal>;
 
 /// The checks for what the defaults of 0.6.0 break, each with its subject. They run on a server or
 /// a node whose state is older.
-const NEW_DEFAULTS: &[(&str, Check)] =
-    &[("the usage of claims", claims::warnings), ("the routing between links", transit::warnings)];
+const NEW_DEFAULTS: &[(&str, Check)] = &[
+    ("the usage of claims", claims::warnings),
+    ("the routing between links", transit::warnings),
+    ("the host's firewall", firewall::warnings),
+];
 
 /// `knarr check upgrade`: whether this version can take over the state on this machine.
 pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {

@@ -141,6 +141,7 @@ codes! {
         HeadlessPortNotMapped "A headless Service does not map ports",
         HookFailed "A lifecycle hook fails",
         HostClaimed "A host belongs to another namespace",
+        HostFirewallBlocks "A host's firewall closes a published port",
         HostNotFound "A host name has no Service",
         HostPortInUse "A host port is in use",
         ImageNotFound "A registry has no such image",

@@ -44,6 +44,7 @@ mod gateway_api;
 mod gateway_service;
 mod grants;
 mod helm;
+mod host_firewall;
 mod image;
 mod ingress;
 mod ingress_backends;
@@ -241,8 +242,11 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
     let mut diagnosis = problem(target, cluster)?;
     let tree = cluster.try_read(&target.path).unwrap_or(&knarr_json_core::Value::Null);
     let object = Object::new(&target.kind, tree);
+    let (closed_ports, port_notes): (Vec<_>, Vec<_>) =
+        host_firewall::of_object(&object, cluster).into_iter().partition(|it| it.is_suspicion);
     if diagnosis.as_ref().is_none_or(|finding| finding.is_suspicion) {
         let mut suspicions = traffic::of_workload(&object, cluster);
+        suspicions.extend(closed_ports);
         suspicions.extend(unserved::check(&target.resource, &object, cluster));
         suspicions.extend(edits::repeated(target, &object, cluster));
 
@@ -294,7 +298,7 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
     let recent = edits::before_moment(target, cluster);
     unchecked.extend(recent.unchecked);
     let finding = finding.because(copies::note(&target.resource, &object, cluster));
-    let finding = finding.because(sleep::note(&object, cluster));
+    let finding = finding.because(sleep::note(&object, cluster)).because(port_notes);
     Ok(Finding { unchecked, is_healthy: true, ..finding }.because(announced).because(recent.causes))
 }
 

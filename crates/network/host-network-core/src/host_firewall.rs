@@ -5,7 +5,11 @@
 //! the administrator (`DOCKER-USER`, `ufw deny`) keep their effect. A chain that accepts by default
 //! gets no rules.
 
+use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
+
+use knarr_kube_proxy_core::PUBLISHED_CONNECTION;
 
 /// A built-in chain of the table `filter`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,13 +20,16 @@ pub enum FilterChain {
     Forward,
 }
 
-/// A rule that accepts packets by knarr's links.
+/// A rule that accepts knarr's packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Accept {
     /// `-i`.
     FromPods,
     /// `-o`.
     ToPods,
+    /// Connections to published ports, whose endpoint may be on another node. They have passed
+    /// [the input rules](crate::exposure).
+    Published,
 }
 
 /// A rule that a chain has.
@@ -55,6 +62,20 @@ pub enum Presence {
     Absent,
 }
 
+impl Accept {
+    const ALL: [Self; 3] = [Self::FromPods, Self::ToPods, Self::Published];
+
+    /// The rule as `iptables` lists it. The names of the instance's links begin with `links`.
+    pub fn arguments(self, links: &str) -> String {
+        let mark = PUBLISHED_CONNECTION;
+        match self {
+            Self::FromPods => format!("-i {links}+ -j ACCEPT"),
+            Self::ToPods => format!("-o {links}+ -j ACCEPT"),
+            Self::Published => format!("-m connmark --mark {mark:#x}/{mark:#x} -j ACCEPT"),
+        }
+    }
+}
+
 impl FilterRule {
     /// Identifies it as one of this instance's rules.
     pub fn managed_accept(self) -> Option<Accept> {
@@ -81,11 +102,12 @@ impl FilterChain {
     fn wanted(self) -> &'static [Accept] {
         match self {
             Self::Input => &[Accept::FromPods],
-            Self::Forward => &[Accept::FromPods, Accept::ToPods],
+            Self::Forward => &Accept::ALL,
         }
     }
 
-    /// The edits for a chain with these rules, whose policy is `DROP` if `drops`.
+    /// The edits for a chain with these rules, whose policy is `DROP` if `drops`. Repeat until
+    /// there are none.
     pub fn edits(self, rules: &[FilterRule], drops: bool, presence: Presence) -> Vec<FilterEdit> {
         let catch_all = rules.iter().position(|rule| *rule == FilterRule::CatchAll);
         // Managed rules belong before `end`. After a catch-all rule they would have no effect.
@@ -100,8 +122,12 @@ impl FilterChain {
 
         if presence == Presence::Present && (drops || catch_all.is_some()) {
             let is_missing = |accept: &&Accept| !rules[..end].contains(&FilterRule::Own(**accept));
-            let missing = self.wanted().iter().filter(is_missing);
-            edits.extend(missing.map(|accept| FilterEdit::Insert(end, *accept)));
+            let mut missing = Vec::from_iter(self.wanted().iter().filter(is_missing));
+            // It needs a kernel module. If that fails, the others must be in place already.
+            if missing.len() > 1 {
+                missing.retain(|accept| **accept != Accept::Published);
+            }
+            edits.extend(missing.into_iter().map(|accept| FilterEdit::Insert(end, *accept)));
         }
         edits
     }
@@ -118,13 +144,11 @@ pub fn parse_iptables_chain(listing: &str, links: &str) -> (bool, Vec<FilterRule
         match words[..] {
             ["-P", _, policy] => drops = policy == "DROP",
             ["-A", _, "-j", target, ..] => rules.push(FilterRule::unconditional(target)),
-            ["-A", _, side @ ("-i" | "-o"), pattern, "-j", "ACCEPT"]
-                if pattern.strip_suffix('+') == Some(links) =>
-            {
-                let accept = if side == "-i" { Accept::FromPods } else { Accept::ToPods };
-                rules.push(FilterRule::Own(accept));
+            ["-A", _, ref arguments @ ..] => {
+                let own =
+                    Accept::ALL.into_iter().find(|it| it.arguments(links) == arguments.join(" "));
+                rules.push(own.map_or(FilterRule::Other, FilterRule::Own));
             }
-            ["-A", ..] => rules.push(FilterRule::Other),
             _ => {}
         }
     }

@@ -4,7 +4,9 @@
 //! to leave knarr's links alone, and reports on the Node what had to be repaired. Tables and routes
 //! are repaired by their owners; their reports arrive here through [`knarr_net::HostNetwork`].
 
+mod annotations;
 mod bus;
+pub mod exposure;
 mod firewalld;
 mod network_managers;
 mod node_status;

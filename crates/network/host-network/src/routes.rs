@@ -3,7 +3,6 @@
 //! Routes that the kernel or another program removes are restored. The routes stay on exit, so
 //! traffic keeps flowing.
 
-mod annotations;
 mod probing;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,14 +18,15 @@ use knarr_pod_routes_core::paths::{
     PATH_REPORT, POD_ROUTING, PathReport, PodRouting, Selection, links_annotation,
 };
 use knarr_pod_routes_core::{
-    LINKS, NodeTable, POD_ROUTERS, PodRoute, PublicKey, RoutePlan, WIREGUARD_ENDPOINTS,
-    WIREGUARD_KEY,
+    LINKS, MAX_SOURCE_ADDRESSES, NodeTable, POD_ROUTERS, PodRoute, PublicKey, RoutePlan,
+    SOURCE_ADDRESSES, WIREGUARD_ENDPOINTS, WIREGUARD_KEY,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 
+use crate::annotations;
 use crate::routes::probing::Targets;
 
 /// The length of the queue of watch events.
@@ -465,8 +465,11 @@ impl Routes {
         report.tunnel_error.clone_from(&self.tunnel_error);
         let is_encrypted = self.key.is_some();
         let routing = if is_encrypted { None } else { self.config.routing };
+        let mut sources = self.network.sibling_addresses(&plan.local_addresses).await?;
+        sources.truncate(MAX_SOURCE_ADDRESSES);
         let annotations = json!({
             LINKS: links_annotation(links),
+            SOURCE_ADDRESSES: joined(&sources),
             POD_ROUTING: routing.map(PodRouting::name),
             PATH_REPORT: report.annotation(),
         });

@@ -23,6 +23,8 @@ const MASQUERADE: u32 = 0x4000;
 /// The first endpoint number for traffic policy Local.
 pub(crate) const LOCAL_BASE: u32 = 1 << 16;
 const REJECT: &str = "refuse";
+/// Subjects a connection to the host's firewall, in the node's exposure table.
+const PUBLISH: Statement = Statement::MarkConnection(crate::PUBLISHED_CONNECTION);
 
 /// The kind of destination address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -164,7 +166,7 @@ impl Shared {
         let (family, rules) = match self {
             Self::Pick(pick) => (pick.family, pick.rules()),
             Self::Outside(pick) => {
-                let rules = [Statement::Mark(MASQUERADE), goto(Self::Pick(pick))];
+                let rules = [PUBLISH, Statement::Mark(MASQUERADE), goto(Self::Pick(pick))];
                 (pick.family, vec![rules.into()])
             }
             Self::OutsideLocal(pick, here) => (pick.family, outside_local(pick, here, config)),
@@ -187,7 +189,7 @@ fn outside_local(pick: Pick, local_endpoints: u32, config: &Config) -> Vec<Rule>
         .map(|cidr| vec![Statement::Range(Side::Source, Sense::Is, cidr), cluster.clone()]);
     let from_node = Statement::LocalAddress(pick.family, Side::Source);
 
-    let mut rules: Vec<Rule> = from_pods.collect();
+    let mut rules: Vec<Rule> = [vec![PUBLISH]].into_iter().chain(from_pods).collect();
     rules.push(vec![from_node.clone(), Statement::Mark(MASQUERADE)]);
     rules.push(vec![from_node, cluster]);
 
@@ -381,6 +383,7 @@ impl Frame<'_> {
         if !outside.is_empty() {
             let mut rule = vec![self.member(Side::Destination, Sense::Is, Role::ClusterIps)];
             rule.extend(outside);
+            rule.push(Statement::MarkConnection(crate::CLUSTER_IP_CONNECTION));
             rule.push(Statement::Mark(MASQUERADE));
             rules.push(rule);
         }

@@ -43,3 +43,7 @@ pub use transit::{UPLINK_CHAIN, transit_rules};
 /// The bit of the packet mark that the gateway sets on its sockets. kube-proxy and CNI's portmap
 /// use the three bits above it.
 pub const GATEWAY_MARK: u32 = 0x1000;
+/// The bit of the conntrack mark of connections to a node port, an external IP or a load balancer.
+pub const PUBLISHED_CONNECTION: u32 = 0x2000;
+/// The bit of the conntrack mark of connections to a cluster IP from outside the Pod CIDRs.
+pub const CLUSTER_IP_CONNECTION: u32 = 0x400;

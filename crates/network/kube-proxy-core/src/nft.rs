@@ -207,10 +207,14 @@ pub enum Load {
     Address(Family, Side),
     /// The unspecified address, a wildcard for all the node's addresses.
     AnyAddress(Family),
+    /// The connection's destination address before DNAT.
+    OriginalDestination(Family),
     /// The transport protocol.
     Protocol,
     /// The destination port.
     Port,
+    /// The connection's destination port before DNAT.
+    OriginalPort,
     /// A random number from `base` to below `base + count`.
     Random {
         /// The number of possible values.
@@ -226,9 +230,11 @@ impl Load {
     /// The field that it fills.
     pub fn field(self) -> Field {
         match self {
-            Self::Address(family, _) | Self::AnyAddress(family) => Field::Address(family),
+            Self::Address(family, _)
+            | Self::AnyAddress(family)
+            | Self::OriginalDestination(family) => Field::Address(family),
             Self::Protocol => Field::Protocol,
-            Self::Port => Field::Port,
+            Self::Port | Self::OriginalPort => Field::Port,
             Self::Random { .. } | Self::Noted => Field::Index,
         }
     }
@@ -252,6 +258,8 @@ impl Display for Load {
             Self::AnyAddress(Family::V6) => f.write_str("ip6 daddr & ::"),
             Self::Protocol => f.write_str("meta l4proto"),
             Self::Port => f.write_str("th dport"),
+            Self::OriginalDestination(family) => write!(f, "ct original {} daddr", ip(*family)),
+            Self::OriginalPort => f.write_str("ct original proto-dst"),
             Self::Random { count, base: 0 } => write!(f, "numgen random mod {count}"),
             Self::Random { count, base } => {
                 write!(f, "numgen random mod {count} offset {base}")
@@ -315,6 +323,10 @@ pub enum Statement {
     Mark(u32),
     /// Clears these mark bits, which must be set.
     Unmark(u32),
+    /// Matches if any of these bits of the conntrack mark is set.
+    ConnectionMarked(u32),
+    /// Sets these bits of the conntrack mark.
+    MarkConnection(u32),
     /// DNAT to the map's value for the loaded key.
     Translate(Family, Vec<Load>, Set),
     /// Stores the map's value for the loaded key in the packet's priority, which is unused on the
@@ -369,6 +381,8 @@ impl Display for Statement {
             Self::Marked(bits) => write!(f, "meta mark & {bits:#x} != 0"),
             Self::Mark(bits) => write!(f, "meta mark set meta mark | {bits:#x}"),
             Self::Unmark(bits) => write!(f, "meta mark set meta mark ^ {bits:#x}"),
+            Self::ConnectionMarked(bits) => write!(f, "ct mark & {bits:#x} != 0"),
+            Self::MarkConnection(bits) => write!(f, "ct mark set ct mark | {bits:#x}"),
             Self::Translate(family, key, set) => {
                 write!(f, "dnat {} to {} map @{set}", ip(*family), join(key))
             }

@@ -41,6 +41,10 @@ pub enum Role {
     FarNodes,
     /// Addresses of nodes that may send to the tunnel.
     TunnelPeers,
+    /// Numbered lists of address ranges.
+    Networks,
+    /// Numbered lists of port ranges.
+    PortRanges,
     /// Local Pods that are isolated for ingress.
     IsolatedIngress,
     /// Their allowed ingress ports, as a list number.
@@ -129,7 +133,7 @@ pub struct SetSchema {
     pub shape: Shape,
 }
 
-const ROLES: [(Role, &str); 39] = [
+const ROLES: [(Role, &str); 41] = [
     (Role::ClusterIps, "cluster-ips"),
     (Role::NodeIps, "node-ips"),
     (Role::Services, "services"),
@@ -146,6 +150,8 @@ const ROLES: [(Role, &str); 39] = [
     (Role::TunnelPort, "tunnel-port"),
     (Role::FarNodes, "far-nodes"),
     (Role::TunnelPeers, "tunnel-peers"),
+    (Role::Networks, "networks"),
+    (Role::PortRanges, "port-ranges"),
     (Role::IsolatedIngress, "isolated-ingress"),
     (Role::IngressPorts, "ingress-ports"),
     (Role::IsolatedEgress, "isolated-egress"),
@@ -186,17 +192,20 @@ pub enum TableKind {
     Sources,
     /// The table that keeps the node from routing for other machines.
     Transit,
+    /// The table that filters connections from outside the cluster.
+    Exposure,
 }
 
 impl TableKind {
     /// All of them.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Services,
         Self::HostPorts,
         Self::Tunnels,
         Self::Policies,
         Self::Sources,
         Self::Transit,
+        Self::Exposure,
     ];
 
     /// Whether network policies depend on the table.
@@ -211,6 +220,7 @@ impl TableKind {
             Self::Services => *role < Role::HostPorts,
             Self::HostPorts => matches!(role, Role::HostPorts | Role::Hairpin),
             Self::Tunnels => matches!(role, Role::TunnelPort | Role::FarNodes | Role::TunnelPeers),
+            Self::Exposure => matches!(role, Role::NodeIps | Role::Networks | Role::PortRanges),
             Self::Policies => *role >= Role::IsolatedIngress,
             Self::Sources | Self::Transit => false,
         };
@@ -259,7 +269,8 @@ impl Set {
             Role::AllowedPortRanges => (&[Index, Protocol, Port], &[Index], Shape::RangeMap),
             Role::AllowedOtherPorts => (&[Index], &[Index], Shape::Map),
             Role::AllowedPods => (&[Index, address], &[], Shape::Set),
-            Role::AllowedBlocks => (&[Index, address], &[], Shape::Ranges),
+            Role::AllowedBlocks | Role::Networks => (&[Index, address], &[], Shape::Ranges),
+            Role::PortRanges => (&[Index, Protocol, Port], &[], Shape::Ranges),
             Role::AllowedEverybody => (&[Index], &[], Shape::Set),
             Role::SelfTraffic => (&[address, address], &[], Shape::Set),
             Role::Hairpin => (&[address, address, Protocol, Port], &[], Shape::Set),

@@ -6,7 +6,7 @@
 
 use std::io;
 use std::os::fd::AsRawFd;
-use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use knarr_host_network_core::host_firewall::{
     Accept, FilterChain, FilterEdit, Presence, parse_iptables_chain,
@@ -14,6 +14,11 @@ use knarr_host_network_core::host_firewall::{
 use knarr_kube_proxy_core::Family;
 use nix::libc;
 use socket2::{Domain, Socket, Type};
+
+use crate::host_programs::{Variant, iptables};
+
+/// How often the tables are checked for changes.
+pub(crate) const POLL: Duration = Duration::from_secs(1);
 
 /// `IPT_SO_GET_INFO` and `IPT_SO_GET_ENTRIES`; IPv6 has the same numbers.
 const GET_INFO: libc::c_int = 64;
@@ -26,11 +31,6 @@ const SIZE_AT: usize = 80;
 /// `struct ipt_get_entries` up to its entries: the name, and their size.
 const ENTRIES_AT: usize = 40;
 const NAME_LENGTH: usize = 32;
-
-/// The name of a family's program.
-pub(crate) fn program(family: Family) -> &'static str {
-    if family == Family::V4 { "iptables" } else { "ip6tables" }
-}
 
 /// Whether the namespace has the legacy `filter` table. Any other query would create it.
 pub(crate) fn exists(family: Family) -> bool {
@@ -53,7 +53,7 @@ fn get(socket: &Socket, family: Family, option: libc::c_int, buffer: &mut [u8]) 
 
 /// A fingerprint that changes when a rule is added or removed, or the INPUT or FORWARD policy
 /// changes; empty without a table.
-pub(crate) fn fingerprint(family: Family) -> io::Result<Vec<u8>> {
+fn fingerprint(family: Family) -> io::Result<Vec<u8>> {
     if !exists(family) {
         return Ok(Vec::new());
     }
@@ -83,30 +83,16 @@ pub(crate) fn fingerprint(family: Family) -> io::Result<Vec<u8>> {
     Ok(info)
 }
 
-/// Runs `iptables-legacy`, or `iptables` where there is only that variant.
-fn run(family: Family, args: &[&str]) -> io::Result<String> {
-    let search = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
-    let output = |name: &str, args: &[&str]| {
-        Command::new(name).env("PATH", &search).args(args).stdin(Stdio::null()).output()
-    };
+/// Whether the policy of `INPUT` is `DROP`.
+pub(crate) fn input_drops(family: Family) -> io::Result<bool> {
+    // The table stores a verdict as `-verdict - 1`, and `NF_DROP` is 0.
+    let fingerprint = fingerprint(family)?;
+    Ok(fingerprint.get(INFO_LENGTH..INFO_LENGTH + 4) == Some(&(-1_i32).to_ne_bytes()))
+}
 
-    let plain = program(family);
-    let args = [&["-w", "5"], args].concat();
-    let is_legacy = || {
-        let version = output(plain, &["-V"]);
-        version.is_ok_and(|version| !String::from_utf8_lossy(&version.stdout).contains("nf_tables"))
-    };
-
-    let result = match output(&format!("{plain}-legacy"), &args) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound && is_legacy() => {
-            output(plain, &args)
-        }
-        result => result,
-    }?;
-    if !result.status.success() {
-        return Err(io::Error::other(String::from_utf8_lossy(&result.stderr).trim().to_owned()));
-    }
-    Ok(String::from_utf8_lossy(&result.stdout).into_owned())
+/// The fingerprints of both families. One that cannot be read is `None`.
+pub(crate) fn fingerprints() -> [Option<Vec<u8>>; 2] {
+    Family::ALL.map(|family| fingerprint(family).ok())
 }
 
 /// Edits one chain, and returns whether it changed. Blocks.
@@ -120,13 +106,13 @@ pub(crate) fn edit(
     }
 
     let name = chain.name();
-    let pattern = format!("{links}+");
-    let (drops, rules) = parse_iptables_chain(&run(family, &["-S", name])?, links);
+    let (drops, rules) =
+        parse_iptables_chain(&iptables(family, Variant::Legacy, &["-S", name])?, links);
     let edits = chain.edits(&rules, drops, presence);
 
-    let change = |command: &[&str], accept| {
-        let side = if accept == Accept::FromPods { "-i" } else { "-o" };
-        run(family, &[command, &[side, &pattern, "-j", "ACCEPT"]].concat())
+    let change = |command: &[&str], accept: Accept| {
+        let rule = accept.arguments(links);
+        iptables(family, Variant::Legacy, &[command, &Vec::from_iter(rule.split(' '))].concat())
     };
 
     for edit in &edits {

@@ -4,7 +4,7 @@
 use knarr_host_network_core::host_firewall::{
     Accept, FilterChain, FilterEdit, FilterRule, Presence,
 };
-use knarr_kube_proxy_core::Family;
+use knarr_kube_proxy_core::{Family, PUBLISHED_CONNECTION};
 use rustix::io::Errno;
 
 use crate::nf_attributes::*;
@@ -32,6 +32,11 @@ pub(crate) fn protocol(family: Family) -> u8 {
     if family == Family::V4 { 2 } else { 10 }
 }
 
+/// Classifies a rule of any table from its netlink message.
+pub(crate) fn classify_rule(rule: &[u8], links: &str) -> FilterRule {
+    classify(attribute(rule, NFTA_RULE_EXPRESSIONS).unwrap_or_default(), links)
+}
+
 /// Edits one chain, and returns whether it changed. Nothing is written if the ruleset has changed
 /// since it was read.
 pub(crate) fn edit(
@@ -50,7 +55,7 @@ pub(crate) fn edit(
         let mut rules = Vec::new();
         ruleset::rules(socket, family, &[TABLE, chain.name()], |rule| {
             handles.push(attribute(rule, NFTA_RULE_HANDLE).unwrap_or_default().to_vec());
-            rules.push(classify(attribute(rule, NFTA_RULE_EXPRESSIONS).unwrap_or_default(), links));
+            rules.push(classify_rule(rule, links));
         })?;
 
         let edits = chain.edits(&rules, drops, presence);
@@ -103,13 +108,19 @@ fn put_edit(
     out.end();
 }
 
-fn meta_key(accept: Accept) -> u32 {
-    if accept == Accept::FromPods { META_IIFNAME } else { META_OIFNAME }
+/// The rules that match an interface, each with its meta key.
+const BY_LINK: [(Accept, u32); 2] =
+    [(Accept::FromPods, META_IIFNAME), (Accept::ToPods, META_OIFNAME)];
+
+/// `struct xt_connmark_mtinfo1`, padded: the mark, the mask, and no inversion.
+fn connmark_info() -> Vec<u8> {
+    let bit = PUBLISHED_CONNECTION.to_ne_bytes();
+    [bit, bit, [0; 4], [0; 4]].concat()
 }
 
-fn put_accept(out: &mut Messages, accept: Accept, links: &str) {
+fn put_links(out: &mut Messages, key: u32, links: &str) {
     expression(out, "meta", |out| {
-        out.number(NFTA_META_KEY, meta_key(accept));
+        out.number(NFTA_META_KEY, key);
         out.number(NFTA_META_DREG, REGISTER);
     });
     expression(out, "cmp", |out| {
@@ -118,6 +129,17 @@ fn put_accept(out: &mut Messages, accept: Accept, links: &str) {
         // Without a terminating NUL, the interface name matches as a prefix.
         out.nest(NFTA_CMP_DATA, |out| out.put(NFTA_DATA_VALUE, links.as_bytes()));
     });
+}
+
+fn put_accept(out: &mut Messages, accept: Accept, links: &str) {
+    match BY_LINK.into_iter().find(|(other, _)| *other == accept) {
+        Some((_, key)) => put_links(out, key, links),
+        None => expression(out, "match", |out| {
+            out.text(NFTA_MATCH_NAME, "connmark");
+            out.number(NFTA_MATCH_REV, 1);
+            out.put(NFTA_MATCH_INFO, &connmark_info());
+        }),
+    }
 
     expression(out, "counter", |_| {});
     expression(out, "immediate", |out| {
@@ -159,10 +181,16 @@ fn classify(expressions: &[u8], links: &str) -> FilterRule {
                 return FilterRule::Other;
             }
 
-            let mut accepts = [Accept::FromPods, Accept::ToPods].into_iter();
-            let managed =
-                accepts.find(|accept| number(meta, NFTA_META_KEY) == Some(meta_key(*accept)));
-            managed.map_or(FilterRule::Other, FilterRule::Own)
+            let own =
+                BY_LINK.into_iter().find(|(_, key)| number(meta, NFTA_META_KEY) == Some(*key));
+            own.map_or(FilterRule::Other, |(accept, _)| FilterRule::Own(accept))
+        }
+        [("match", matched), ("immediate", data)]
+            if text(matched, NFTA_MATCH_NAME) == "connmark"
+                && attribute(matched, NFTA_MATCH_INFO) == Some(&connmark_info())
+                && number(verdict(data), NFTA_VERDICT_CODE) == Some(ACCEPT) =>
+        {
+            FilterRule::Own(Accept::Published)
         }
         _ => FilterRule::Other,
     }

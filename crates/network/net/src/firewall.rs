@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::time::Duration;
 
 use knarr_host_network_core::host_firewall::{FilterChain, Presence};
 use knarr_kube_proxy_core::Family;
@@ -16,10 +15,8 @@ use crate::nf_attributes::NFTA_TABLE_NAME;
 use crate::nfnetlink::{Message, Socket};
 use crate::nft::{INET, SUBSYSTEM};
 use crate::veth::{NetError, during};
-use crate::{filter_legacy, filter_nft, ruleset};
+use crate::{filter_legacy, filter_nft, host_programs, ruleset};
 
-/// How often the tables of `iptables-legacy` are checked for changes.
-const LEGACY_POLL: Duration = Duration::from_secs(1);
 const NEW_CHAIN: u16 = SUBSYSTEM << 8 | 3;
 
 // From the Linux netfilter headers.
@@ -44,10 +41,6 @@ fn firewall_change(message: &Message<'_>) -> Option<KernelChange> {
     let table = ruleset::text(message.body.get(4..)?, NFTA_TABLE_NAME);
     let is_foreign_chain = message.kind == NEW_CHAIN && !table.starts_with("knarr-");
     (table == filter_nft::TABLE || is_foreign_chain).then_some(KernelChange::Firewall)
-}
-
-fn legacy_fingerprints() -> [Option<Vec<u8>>; 2] {
-    Family::ALL.map(|family| filter_legacy::fingerprint(family).ok())
 }
 
 impl HostFirewall {
@@ -82,7 +75,7 @@ impl HostFirewall {
                 let legacy = filter_legacy::edit((family, chain), &self.links, presence)
                     .map_err(|error| error.to_string());
 
-                let program = filter_legacy::program(family);
+                let program = host_programs::iptables_name(family);
                 for (variant, result) in [("nft", nft), ("legacy", legacy)] {
                     let label = format!("chain {} of {program}-{variant}", chain.name());
                     match result {
@@ -152,7 +145,7 @@ impl HostFirewall {
         let mut reported = BTreeSet::new();
 
         loop {
-            let legacy = legacy_fingerprints();
+            let legacy = filter_legacy::fingerprints();
             let firewall = self.clone();
             let pass = tokio::task::spawn_blocking(move || firewall.admit()).await;
             let (edited, warnings) = pass.map_err(during("edit the host firewall"))?;
@@ -168,8 +161,8 @@ impl HostFirewall {
             // After an edit `legacy` is stale, so one more pass follows.
             loop {
                 let is_notified =
-                    tokio::time::timeout(LEGACY_POLL, monitor.next(|_| true)).await.is_ok();
-                if is_notified || edited || legacy_fingerprints() != legacy {
+                    tokio::time::timeout(filter_legacy::POLL, monitor.next(|_| true)).await.is_ok();
+                if is_notified || edited || filter_legacy::fingerprints() != legacy {
                     break;
                 }
             }

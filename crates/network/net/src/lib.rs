@@ -17,7 +17,9 @@ mod filter_legacy;
 mod filter_nft;
 mod firewall;
 mod host;
+mod host_programs;
 mod host_sockets;
+mod input_rules;
 mod ipam;
 mod leased_address;
 mod links;
@@ -53,6 +55,7 @@ pub use host_sockets::{
     HOST_SOCKETS_VARIABLE, SocketOwner, connect_on_host, host_socket_owner, listen_on_host,
     open_sock_diag, serve_host_sockets,
 };
+pub use input_rules::{InputRules, InputRulesWatch};
 pub use ipam::{Pool, PoolError};
 pub use links::random_mac;
 pub use namespace::{Namespace, inside};

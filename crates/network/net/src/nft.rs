@@ -65,11 +65,16 @@ const CT_STATE_NEW: u32 = 8;
 const CT_STATE_RELATED: u32 = 4;
 const IPPROTO_TCP: u8 = 6;
 const IPS_DST_NAT: u32 = 32;
+const IP_CT_DIR_ORIGINAL: u8 = 0;
 const IP_CT_DIR_REPLY: u8 = 1;
 const NFTA_FIB_F_DADDR: u32 = 2;
 const NFTA_FIB_F_IIF: u32 = 8;
 const NFTA_FIB_F_SADDR: u32 = 1;
 const NFT_CT_DIRECTION: u32 = 1;
+const NFT_CT_DST_IP: u32 = 20;
+const NFT_CT_DST_IP6: u32 = 22;
+const NFT_CT_MARK: u32 = 3;
+const NFT_CT_PROTO_DST: u32 = 12;
 const NFT_CT_STATE: u32 = 0;
 const NFT_CT_STATUS: u32 = 2;
 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
@@ -113,6 +118,7 @@ impl Table {
             TableKind::Policies => "-policies",
             TableKind::Sources => "-sources",
             TableKind::Transit => "-transit",
+            TableKind::Exposure => "-exposure",
         };
         let name = format!("knarr-{instance}{rest}");
         Ok(Self { name, kind, flags: 0, socket: Socket::open()?, watch: None })
@@ -514,6 +520,9 @@ fn load(out: &mut Messages, key: &[Load], mut at: u32) -> u32 {
                 payload(out, address(*family, Side::Destination), at);
                 bitwise(out, at, &zeros, &zeros);
             }
+            Load::OriginalDestination(Family::V4) => original(out, NFT_CT_DST_IP, at),
+            Load::OriginalDestination(Family::V6) => original(out, NFT_CT_DST_IP6, at),
+            Load::OriginalPort => original(out, NFT_CT_PROTO_DST, at),
             Load::Protocol => meta(out, META_L4PROTO, at),
             Load::Port => payload(out, (NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2), at),
             Load::Random { count, base } => expression(out, "numgen", |out| {
@@ -643,6 +652,8 @@ fn put_statement(out: &mut Messages, statement: &Statement) {
         Statement::Marked(bits) => match_mark(out, *bits),
         Statement::Mark(bits) => mark(out, !bits, *bits),
         Statement::Unmark(bits) => mark(out, u32::MAX, *bits),
+        Statement::ConnectionMarked(bits) => connection(out, NFT_CT_MARK, *bits),
+        Statement::MarkConnection(bits) => mark_connection(out, *bits),
         Statement::Translate(family, key, set) => {
             load(out, key, R0);
             lookup(out, *set, R0, Some(R0), Sense::Is);
@@ -663,11 +674,7 @@ fn put_statement(out: &mut Messages, statement: &Statement) {
         Statement::Masquerade => expression(out, "masq", |out| {
             out.number(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY)
         }),
-        Statement::Reset => {
-            meta(out, META_L4PROTO, R0);
-            compare(out, Compare::Equal, &[IPPROTO_TCP]);
-            reject(out, [NFT_REJECT_TCP_RST, 0]);
-        }
+        Statement::Reset => reset(out),
         Statement::Reject => reject(out, [NFT_REJECT_ICMPX_UNREACH, NFT_REJECT_ICMPX_PORT_UNREACH]),
         Statement::Go(verdict) => expression(out, "immediate", |out| {
             out.number(NFTA_IMMEDIATE_DREG, VERDICT_REGISTER);
@@ -693,6 +700,12 @@ fn match_mark(out: &mut Messages, bits: u32) {
 fn has_port(out: &mut Messages) {
     load(out, &[Load::Port], R0);
     compare(out, Compare::AtLeast, &[0; 2]);
+}
+
+fn reset(out: &mut Messages) {
+    meta(out, META_L4PROTO, R0);
+    compare(out, Compare::Equal, &[IPPROTO_TCP]);
+    reject(out, [NFT_REJECT_TCP_RST, 0]);
 }
 
 fn reject(out: &mut Messages, [kind, code]: [u8; 2]) {
@@ -721,7 +734,25 @@ fn connection_key(out: &mut Messages, key: u32) {
     });
 }
 
-/// Matches if any of these bits is set in the conntrack state or status.
+/// Loads a field of the connection's original tuple.
+fn original(out: &mut Messages, key: u32, to: u32) {
+    expression(out, "ct", |out| {
+        out.number(NFTA_CT_KEY, key);
+        out.number(NFTA_CT_DREG, to);
+        out.put(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
+    });
+}
+
+fn mark_connection(out: &mut Messages, bits: u32) {
+    connection_key(out, NFT_CT_MARK);
+    bitwise(out, R0, &(!bits).to_ne_bytes(), &bits.to_ne_bytes());
+    expression(out, "ct", |out| {
+        out.number(NFTA_CT_KEY, NFT_CT_MARK);
+        out.number(NFTA_CT_SREG, R0);
+    });
+}
+
+/// Matches if any of these bits is set in the conntrack state, status or mark.
 fn connection(out: &mut Messages, key: u32, bits: u32) {
     connection_key(out, key);
     bitwise(out, R0, &bits.to_ne_bytes(), &[0; 4]);

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use knarr_api_core::ip::{Cidr, Family};
+use knarr_api_core::ip::{Cidr, Class, Family};
 use knarr_host_network_core::links::Sysctl;
 use knarr_pod_routes_core::{PodRoute, RouteKind, RoutePlan};
 use nix::net::if_::if_indextoname;
@@ -80,6 +80,21 @@ impl Network {
     /// [`NetError`].
     pub async fn neighbourhoods(&self) -> Result<Vec<Cidr>, NetError> {
         Ok(self.links_of_ranges().await?.into_iter().map(|(_, range)| range).collect())
+    }
+
+    /// The other addresses of the links that have one of `addresses`, as far as the kernel may
+    /// choose them as the source of a connection to another machine.
+    ///
+    /// # Errors
+    /// [`NetError`].
+    pub async fn sibling_addresses(&self, addresses: &[IpAddr]) -> Result<Vec<IpAddr>, NetError> {
+        let all = self.all_addresses().await?;
+        let own = all.iter().filter(|it| addresses.contains(&it.local));
+        let links = BTreeSet::from_iter(own.map(|it| it.link));
+
+        let siblings = all.iter().filter(|it| links.contains(&it.link)).map(|it| it.local);
+        let is_source = |address: &IpAddr| Class::of(*address).no_endpoint().is_none();
+        Ok(siblings.filter(|it| is_source(it) && !addresses.contains(it)).collect())
     }
 
     /// The on-link ranges, each with its link's index.

@@ -39,6 +39,8 @@ pub(crate) struct ChainHeader {
     pub(crate) name: String,
     /// The hook of a base chain.
     pub(crate) hook: Option<u32>,
+    /// Whether it is a base chain of the type `filter`.
+    pub(crate) filters: bool,
     /// Whether its policy is `drop`.
     pub(crate) drops: bool,
 }
@@ -78,6 +80,7 @@ pub(crate) fn chains(socket: &mut Socket, family: u8) -> Result<Vec<ChainHeader>
             name: text(bytes, NFTA_CHAIN_NAME).to_owned(),
             hook: attribute(bytes, NFTA_CHAIN_HOOK)
                 .and_then(|hook| number(hook, NFTA_HOOK_HOOKNUM)),
+            filters: text(bytes, NFTA_CHAIN_TYPE) == "filter",
             drops: number(bytes, NFTA_CHAIN_POLICY) == Some(DROP),
         });
     })?;

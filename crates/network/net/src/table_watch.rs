@@ -19,7 +19,7 @@ use crate::nft::{INET, SUBSYSTEM};
 use crate::ruleset::{self, number, text};
 
 /// `NFT_MSG_NEWGEN`: the last notification of a transaction.
-const NEW_GENERATION: u16 = SUBSYSTEM << 8 | 15;
+pub(crate) const NEW_GENERATION: u16 = SUBSYSTEM << 8 | 15;
 
 /// A transaction by the table's owner.
 #[derive(Clone, Copy)]

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod guest;
+mod input_rules;
 #[path = "../../kube-proxy/tests/namespaces/mod.rs"]
 mod namespaces;
 mod near;

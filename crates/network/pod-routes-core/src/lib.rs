@@ -13,7 +13,7 @@ mod routes;
 mod tunnel;
 mod wireguard;
 
-pub use nodes::NodeTable;
+pub use nodes::{MAX_SOURCE_ADDRESSES, NodeTable, SOURCE_ADDRESSES};
 pub use routes::{LINKS, POD_ROUTERS, PodRoute, RouteKind, RoutePlan};
 pub use tunnel::{REPLY_MARK, TUNNEL_PORT, tunnel_rules};
 pub use wireguard::{Peer, PublicKey, WIREGUARD_ENDPOINTS, WIREGUARD_KEY, WIREGUARD_PORT};

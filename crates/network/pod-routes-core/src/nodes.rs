@@ -15,6 +15,12 @@ use crate::wireguard::PublicKey;
 use knarr_kube_proxy_core::NodeTopology;
 use knarr_kube_proxy_core::Nodes;
 
+/// The annotation with the other addresses of the interfaces that have a node's addresses. The
+/// kernel may choose any of them as a source, such as a temporary IPv6 address.
+pub const SOURCE_ADDRESSES: &str = "network.knarr.io/source-addresses";
+/// The most addresses of [`SOURCE_ADDRESSES`] that count.
+pub const MAX_SOURCE_ADDRESSES: usize = 32;
+
 const ZONE: &str = "topology.kubernetes.io/zone";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
@@ -33,6 +39,8 @@ pub(crate) struct Node {
     pub(crate) external: Vec<IpAddr>,
     /// See [`crate::POD_ROUTERS`].
     pub(crate) routers: Vec<IpAddr>,
+    /// See [`SOURCE_ADDRESSES`].
+    sources: Vec<IpAddr>,
     /// `None` if the node answers no path probes.
     pub(crate) routing: Option<PodRouting>,
     pub(crate) is_server: bool,
@@ -73,6 +81,9 @@ struct RawAnnotations {
     /// [`crate::POD_ROUTERS`]
     #[serde(default, rename = "network.knarr.io/pod-routers")]
     routers: String,
+    /// [`SOURCE_ADDRESSES`]
+    #[serde(default, rename = "network.knarr.io/source-addresses")]
+    sources: String,
     /// [`crate::paths::POD_ROUTING`]
     #[serde(default, rename = "network.knarr.io/pod-routing")]
     routing: String,
@@ -108,7 +119,7 @@ struct RawAddress {
 
 fn decode(bytes: &[u8]) -> Result<(String, Node), serde_json::Error> {
     let RawNode { metadata, spec, status } = serde_json::from_slice(bytes)?;
-    let RawAnnotations { key, external, routers, routing } =
+    let RawAnnotations { key, external, routers, sources, routing } =
         metadata.annotations.unwrap_or_default();
     let mut labels = metadata.labels.unwrap_or_default();
     let pod_cidrs = spec.pod_cidrs.unwrap_or_default();
@@ -127,6 +138,11 @@ fn decode(bytes: &[u8]) -> Result<(String, Node), serde_json::Error> {
         key: key.and_then(|key| key.parse().ok()),
         external: external.split(',').filter_map(|ip| ip.parse().ok()).collect(),
         routers: routers.split(',').filter_map(|ip| ip.parse().ok()).collect(),
+        sources: sources
+            .split(',')
+            .filter_map(|ip| ip.parse().ok())
+            .take(MAX_SOURCE_ADDRESSES)
+            .collect(),
         routing: PodRouting::of_node(&routing, &status.node_info.kubelet_version),
         is_server: labels.contains_key(CONTROL_PLANE),
     };
@@ -189,6 +205,15 @@ impl NodeTable {
     /// A Node's InternalIPs; empty if the Node is unknown.
     pub fn internal_addresses(&self, name: &str) -> &[IpAddr] {
         self.nodes.get(name).map_or(&[], |node| &node.internal)
+    }
+
+    /// The addresses from which the nodes connect.
+    pub fn source_addresses(&self) -> BTreeSet<IpAddr> {
+        self.nodes
+            .values()
+            .flat_map(|node| node.addresses.iter().chain(&node.sources))
+            .copied()
+            .collect()
     }
 
     /// Whether the initial lists have been received.

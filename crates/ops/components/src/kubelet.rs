@@ -17,6 +17,7 @@ use knarr_config::{kubelet_config, ranges};
 use knarr_data_plane::{Credentials, Desired, ServiceRules, Settings, without_reused_addresses};
 use knarr_dns::DnsConfig;
 use knarr_host_network::HostNetworkConfig;
+use knarr_host_network::exposure::{self, ExposureConfig};
 use knarr_host_network::routes::{Encryption, RoutesConfig};
 use knarr_images::Peers;
 use knarr_informer::Informers;
@@ -159,6 +160,7 @@ pub struct PreparedNode {
     reserved: ReservedPorts,
     encryption: Encryption,
     pod_routing: Option<PodRouting>,
+    routed_clients: Vec<Cidr>,
     host_network: HostNetworkConfig,
     /// `None` if kube-proxy is disabled.
     proxy_listeners: Option<ProxyListeners>,
@@ -258,6 +260,7 @@ impl PreparedNode {
         knarr_host_network::routes::prepare(&routes_config).await?;
         let routes =
             knarr_host_network::routes::run(routes_config, informers.clone(), shutdown.clone());
+        let exposure = exposure::run(self.exposure_config(), informers.clone(), shutdown.clone());
 
         let runs_proxy = self.proxy_listeners.is_some();
         let reports = self.data_plane.proxy_reports();
@@ -277,6 +280,7 @@ impl PreparedNode {
         let kubelet = knarr_kubelet::run(config, cri, cgroups, informers.clone(), shutdown.clone());
 
         let routes = async { routes.await.map_err(Fatal::from) };
+        let exposure = async { exposure.await.map_err(Fatal::from) };
         let kubelet = async { kubelet.await.map_err(Fatal::from) };
 
         let host_network = knarr_host_network::run(
@@ -298,8 +302,20 @@ impl PreparedNode {
             Ok(())
         };
 
-        tokio::try_join!(host_network, kubelet, routes, policies, data_plane)?;
+        tokio::try_join!(exposure, host_network, kubelet, routes, policies, data_plane)?;
         Ok(())
+    }
+
+    fn exposure_config(&self) -> ExposureConfig {
+        ExposureConfig {
+            node_name: self.config.name.clone(),
+            instance: self.config.instance.clone(),
+            cluster_cidrs: self.cluster_cidrs.clone(),
+            service_cidrs: self.service_cidrs.clone(),
+            routed_clients: self.pod_routing.map(|_| self.routed_clients.clone()),
+            pod_routers: self.data_plane.pod_routers.subscribe(),
+            kept_ports_file: migrations::kept_ports_file(&self.config.state_dir),
+        }
     }
 
     fn routes_config(&self) -> RoutesConfig {
@@ -313,6 +329,22 @@ impl PreparedNode {
             cluster_cidrs: self.cluster_cidrs.clone(),
         }
     }
+}
+
+/// `None` if a CNI provider owns the Pod network.
+fn own_pod_routing(
+    settings: &NodeSettings,
+    runtime: &RuntimeConfig,
+) -> Result<Option<PodRouting>, Fatal> {
+    let routing = settings.pod_routing.or(runtime.default_pod_routing());
+    if routing.is_none() && !settings.routed_clients.is_empty() {
+        return Err(Fatal(
+            "--routed-clients applies only to knarr's own Pod network: remove it, and use the CNI \
+             provider's policies"
+                .into(),
+        ));
+    }
+    Ok(routing)
 }
 
 /// Enforces network policies or, without `sandboxes`, only what Services need on a bridge.
@@ -478,7 +510,7 @@ impl NodeBootstrap {
         if let RuntimeConfig::Embedded(runtime) = &mut runtime {
             runtime.cni.wait_for_config |= cluster.disabled.contains(&AddOn::PodNetwork);
         }
-        let pod_routing = settings.pod_routing.or(runtime.default_pod_routing());
+        let pod_routing = own_pod_routing(settings, &runtime)?;
         config.stop_pods = Some(self.stop_pods.clone());
         // The static memory manager needs reservations that match `--reserved-memory`.
         config.reservations.has_default = config.memory_manager.reserved.is_empty()
@@ -517,6 +549,7 @@ impl NodeBootstrap {
             published: node.published,
             encryption: settings.encryption,
             pod_routing,
+            routed_clients: settings.routed_clients.clone(),
             proxy_listeners: self.proxy_listeners(&cluster.disabled).await?,
             disabled: cluster.disabled,
         })

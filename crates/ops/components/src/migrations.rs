@@ -37,6 +37,7 @@ enum Step {
 
 const MIGRATIONS: &[Migration] = &[
     Migration { format: 6, name: "keep-allocatable-memory", step: Step::Local(mark_unreserved) },
+    Migration { format: 6, name: "keep-published-ports", step: Step::Local(keep_ports) },
     Migration {
         format: 6,
         name: namespace_restriction::MIGRATION,
@@ -69,11 +70,30 @@ pub(crate) fn unreserved_marker(state: &Path) -> PathBuf {
     knarr_node_identity::file(state, "no-default-reservation")
 }
 
+/// The file of the published ports that stay open although the host's firewall would close them.
+pub(crate) fn kept_ports_file(state: &Path) -> PathBuf {
+    knarr_node_identity::file(state, "kept-open-ports")
+}
+
+fn has_run_a_node(state: &Path) -> io::Result<bool> {
+    Ok(state.join("runtime").try_exists()?
+        || state.join("container-runtime-endpoint").try_exists()?)
+}
+
+/// A host's firewall did not apply to published ports, so nobody had to allow them in it.
+fn keep_ports(state: &Path) -> io::Result<()> {
+    if !has_run_a_node(state)? {
+        return Ok(());
+    }
+
+    let file = kept_ports_file(state);
+    std::fs::create_dir_all(knarr_os::files::parent(&file))?;
+    knarr_host_network::exposure::keep_ports_in_use(&file)
+}
+
 /// With less allocatable memory, an existing node would reject or evict Pods that fit before.
 fn mark_unreserved(state: &Path) -> io::Result<()> {
-    if !state.join("runtime").try_exists()?
-        && !state.join("container-runtime-endpoint").try_exists()?
-    {
+    if !has_run_a_node(state)? {
         return Ok(());
     }
 
@@ -134,13 +154,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_that_has_run_keeps_its_allocatable_memory() {
+    fn only_a_node_that_has_run_keeps_its_allocatable_memory_and_its_ports() {
         for (entry, is_marked) in [("runtime", true), ("store", false)] {
             let dir = tempfile::tempdir().unwrap();
             fs::create_dir(dir.path().join(entry)).unwrap();
 
             migrate_directory(dir.path()).unwrap();
             assert_eq!(unreserved_marker(dir.path()).exists(), is_marked, "{entry}");
+            assert_eq!(kept_ports_file(dir.path()).exists(), is_marked, "{entry}");
         }
     }
 }

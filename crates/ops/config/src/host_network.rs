@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Args};
+use knarr_api_core::ip::Cidr;
 use knarr_host_network::FirewallMode;
 use knarr_pod_routes_core::paths::PodRouting;
 use knarr_process::parse::duration;
@@ -33,6 +34,12 @@ pub struct HostNetworkFlags {
     /// Pods.
     #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set)]
     manage_host_firewall: bool,
+    /// Ranges outside the cluster that may connect to Pod addresses and cluster IPs.
+    ///
+    /// These clients also need a route to those addresses. A node that advertises its Pod CIDR by
+    /// BGP admits all clients.
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    pub(crate) routed_clients: Vec<Cidr>,
     /// Interval of full resyncs with the kernel's network state.
     #[arg(long, hide = true, value_name = "DURATION", value_parser = duration)]
     #[arg(default_value = "30s")]

@@ -42,6 +42,8 @@ pub struct NodeSettings {
     pub encryption: Encryption,
     pub pod_routing: Option<PodRouting>,
     pub firewall: FirewallMode,
+    /// The ranges that may connect to Pod addresses and cluster IPs.
+    pub routed_clients: Vec<Cidr>,
     /// Interval of full resyncs with the kernel's network state.
     pub resync_period: Duration,
 }
@@ -95,6 +97,7 @@ impl NodeFlags {
             encryption: if self.wireguard { Encryption::WireGuard } else { Encryption::None },
             pod_routing: self.host_network.pod_routing,
             firewall: self.host_network.firewall(),
+            routed_clients: self.host_network.routed_clients.clone(),
             resync_period: self.host_network.network_resync_period,
         }
     }

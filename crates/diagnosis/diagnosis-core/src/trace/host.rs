@@ -58,7 +58,8 @@ impl Client<'_> {
                 return Ok(());
             }
 
-            self.is_forwarded.set(entry_node.is_some_and(|node| node != self.pod.name()));
+            let is_other_node = entry_node.is_some_and(|node| node != self.pod.name());
+            self.is_forwarded.set(is_other_node || self.outsider.is_some());
             let message = format!("is exposed at port {} of {address}", wanted.port);
             steps.push(Step::passed("host", service.finding(Code::Passed, &message)));
             return self.to_service(&Key::new(service.namespace(), service.name()), port, steps);
@@ -81,7 +82,7 @@ impl Client<'_> {
     }
 
     /// The name of the node that has an address. Loopback is the client's own node.
-    fn node_with_address(&self, address: IpAddr) -> Result<Option<&str>, Unknown> {
+    pub(super) fn node_with_address(&self, address: IpAddr) -> Result<Option<&str>, Unknown> {
         let list = self.cluster.try_read(NODE_SUMMARIES)?;
         for tree in crate::items(list, "/items") {
             let node = Object::of(NODES, tree);
@@ -103,16 +104,20 @@ impl Client<'_> {
         let is_node_port = service.as_service().spec().ports().any(|it| is_node_port(it, port));
         let ranges = service.as_service().spec().load_balancer_source_ranges();
         let ranges: Vec<Cidr> = ranges.filter_map(|it| it.trim().parse().ok()).collect();
-        let is_listed =
-            self.addresses.iter().any(|source| ranges.iter().any(|it| it.contains(*source)));
-        let ranges_apply = !ranges.is_empty() && !is_node_port && !to.is_loopback();
-        if ranges_apply && !is_listed {
-            let message = "has loadBalancerSourceRanges, which lack the host's address";
-            return Some(service.finding(Code::InvalidExposure, message));
+        let sources =
+            if self.outsider.is_some() { self.outsider.as_slice() } else { &self.addresses };
+        let is_listed = sources.iter().any(|source| ranges.iter().any(|it| it.contains(*source)));
+        // Node ports stay open to the cluster's own machines.
+        let is_exempt = to.is_loopback() || (is_node_port && self.outsider.is_none());
+        if !ranges.is_empty() && !is_exempt && !is_listed {
+            let client = if self.outsider.is_some() { "client" } else { "host" };
+            let message =
+                format!("has loadBalancerSourceRanges, which lack the {client}'s address");
+            return Some(service.finding(Code::InvalidExposure, &message));
         }
 
         // A node's own connections may use all endpoints.
-        let node = node.filter(|node| *node != self.pod.name())?;
+        let node = node.filter(|node| *node != self.pod.name() || self.outsider.is_some())?;
         let pods = traffic::selected(service, self.cluster)?;
         let is_local =
             |it: &Object<'_>| pod::is_ready(it) && it.as_pod().spec().node_name() == node;
@@ -127,7 +132,7 @@ impl Client<'_> {
         Some(service.finding(Code::LocalTrafficPolicy, &message))
     }
 
-    fn resolve_on_host(
+    pub(super) fn resolve_on_host(
         &self,
         host: &str,
         steps: &mut Vec<Step>,
@@ -157,7 +162,7 @@ impl Client<'_> {
     }
 
     /// The port of a Service that an address and port outside the cluster lead to.
-    fn exposed_port(
+    pub(super) fn exposed_port(
         &self,
         service: &Object<'_>,
         address: IpAddr,
@@ -209,7 +214,7 @@ fn port_not_exposed(address: IpAddr, port: u16) -> Finding {
 }
 
 /// Whether a Service has an external or load balancer address.
-fn has_address(service: &Object<'_>, address: IpAddr) -> bool {
+pub(super) fn has_address(service: &Object<'_>, address: IpAddr) -> bool {
     let balanced = service.as_service().status().load_balancer().ingress().map(|it| it.ip());
     service.as_service().spec().external_ips().chain(balanced).any(|it| it.parse() == Ok(address))
 }

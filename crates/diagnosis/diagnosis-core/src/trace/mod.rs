@@ -10,6 +10,7 @@ mod gateway;
 mod hop;
 mod host;
 mod names;
+mod outside;
 mod service;
 
 use alloc::borrow::Cow;
@@ -41,7 +42,7 @@ use crate::{
 };
 
 /// The request for all Nodes of a small cluster. In a larger one, only Nodes on the path are read.
-const FEW_NODES: &str = "/api/v1/nodes?limit=200";
+pub(crate) const FEW_NODES: &str = "/api/v1/nodes?limit=200";
 
 /// A step of a trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,6 +114,8 @@ struct Client<'a> {
     is_gateway: Cell<bool>,
     /// Whether another node forwards it, so that it does not count as the host's own.
     is_forwarded: Cell<bool>,
+    /// The machine outside the cluster that opens it. Then `pod` is the node that it enters.
+    outsider: Option<IpAddr>,
     addresses: Vec<IpAddr>,
     protocol: Protocol,
     /// The list and the table of all Nodes, if they are few.
@@ -127,7 +130,8 @@ pub const HOST: &str = "host";
 /// Traces a connection to `service/NAME:PORT`, `pod/NAME:PORT`, `HOST:PORT` or a URL.
 ///
 /// It starts at a Pod, at a workload such as `deploy/web`, which stands for one of its Pods, at
-/// [`HOST`], at `node/NAME`, or at `ingress/NAME`. From an Ingress, `to` may be a path or empty.
+/// [`HOST`], at `node/NAME`, at `ingress/NAME`, or at the address of a machine outside the cluster.
+/// From an Ingress, `to` may be a path or empty.
 ///
 /// # Errors
 /// If an object does not exist or may not be read, or `to` is malformed.
@@ -141,6 +145,15 @@ pub fn trace(
 }
 
 fn start(from: &str, to: &str, namespace: &str, cluster: &Snapshot) -> Result<Trace, Unknown> {
+    if let Ok(client) = from.parse() {
+        return outside::follow(
+            client,
+            TraceTarget::parse(to, namespace, cluster)?,
+            namespace,
+            cluster,
+        );
+    }
+
     let (kind, name) = from.split_once('/').unwrap_or((from, ""));
     let resource = if name.is_empty() { None } else { target::one_of(kind, &[INGRESSES, NODES]) };
 
@@ -306,7 +319,17 @@ impl<'a> Client<'a> {
 
         let addresses = addresses(&pod);
         let (is_gateway, is_forwarded) = Default::default();
-        Ok(Self { cluster, pod, is_gateway, is_forwarded, addresses, protocol, few_nodes, zone })
+        Ok(Self {
+            cluster,
+            pod,
+            is_gateway,
+            is_forwarded,
+            outsider: None,
+            addresses,
+            protocol,
+            few_nodes,
+            zone,
+        })
     }
 
     fn is_host(&self) -> bool {

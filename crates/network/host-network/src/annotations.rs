@@ -1,5 +1,7 @@
 //! Writes the annotations of this node's Node.
 
+use std::time::Duration;
+
 use knarr_api_core::ObjectKey;
 use knarr_client::{Client, ClientError, PatchType};
 use knarr_json_core::{Value, json};
@@ -7,7 +9,8 @@ use knarr_pod_routes_core::NodeTable;
 use tokio::sync::watch;
 use tracing::warn;
 
-use crate::routes::RETRY;
+/// The least time between two writes.
+const RETRY: Duration = Duration::from_secs(1);
 
 /// Sets annotations; a null value removes one.
 pub(crate) async fn patch(
@@ -29,7 +32,7 @@ pub(crate) async fn publish(client: Client, node: String, mut wanted: watch::Rec
         let patched = patch(&client, &node, annotations).await;
 
         if let (Err(error), false) = (&patched, has_failed) {
-            warn!(%error, "failed to publish the Node's subnets and path probes; will retry");
+            warn!(%error, "failed to publish the Node's network annotations; will retry");
         }
         has_failed = patched.is_err();
         tokio::time::sleep(RETRY).await;

@@ -1,0 +1,274 @@
+//! Maintains the table that decides what machines outside the cluster may reach on this node.
+//!
+//! [`knarr_host_network_core::exposure`] has the decisions. The table stays on exit, as the Pods
+//! and the Service rules do.
+
+mod kept_ports;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use knarr_api_core::ip::Cidr;
+use knarr_host_network_core::exposure::{Exposure, REPORT, Report, Routed, machine_changes};
+use knarr_informer::{Informers, Scope};
+use knarr_json_core::{Value, json};
+use knarr_kube_proxy_core::sets::TableKind;
+use knarr_net::{
+    HostNetwork, InputRules, InputRulesWatch, NetError, NetfilterError, Network, Table,
+};
+use knarr_pod_routes_core::NodeTable;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tracing::warn;
+
+use self::kept_ports::KeptPorts;
+pub use self::kept_ports::keep_ports_in_use;
+use crate::annotations;
+
+/// The length of the queue of watch events.
+const MAX_ITEMS: usize = 256;
+/// The delay after a failure to read the firewall or to write the table.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The configuration of a node's exposure.
+#[derive(Clone, Debug)]
+pub struct ExposureConfig {
+    /// The name of this node.
+    pub node_name: String,
+    /// Distinguishes its table from others on the machine.
+    pub instance: String,
+    /// The cluster's Pod CIDRs.
+    pub cluster_cidrs: Vec<Cidr>,
+    /// The cluster's Service CIDRs.
+    pub service_cidrs: Vec<Cidr>,
+    /// The ranges that may connect to Pod addresses and cluster IPs. `None` if a CNI provider owns
+    /// the Pod network, and with it that decision.
+    pub routed_clients: Option<Vec<Cidr>>,
+    /// The routers that have this node's Pod CIDRs by BGP, by name.
+    pub pod_routers: watch::Receiver<BTreeMap<String, IpAddr>>,
+    /// The file of the ports that an upgrade keeps open.
+    pub kept_ports_file: PathBuf,
+}
+
+/// Why a node's exposure cannot be controlled.
+#[derive(Debug, thiserror::Error)]
+pub enum ExposureError {
+    /// Netlink cannot be used.
+    #[error(transparent)]
+    Net(#[from] NetError),
+    /// Netfilter cannot be used.
+    #[error("the rules for clients outside the cluster need nftables: {0}")]
+    Netfilter(#[from] NetfilterError),
+    /// The file of the kept ports is unreadable or damaged.
+    #[error("failed to read {}: {1}; correct it, or delete it to close its ports", .0.display())]
+    KeptPorts(PathBuf, std::io::Error),
+}
+
+/// The host's firewall, with the ports that an upgrade keeps open.
+struct HostRules {
+    /// Has all but the routed clients.
+    report: Report,
+    warnings: BTreeSet<(&'static str, String)>,
+}
+
+/// Runs until `drain` is signalled.
+///
+/// # Errors
+/// [`ExposureError`], only at startup.
+pub async fn run(
+    config: ExposureConfig,
+    informers: Informers,
+    mut drain: watch::Receiver<bool>,
+) -> Result<(), ExposureError> {
+    let mut table = Table::open(&config.instance, TableKind::Exposure)?.owned();
+    let kernel = table.watch()?;
+    let kept = KeptPorts::load(&config.kept_ports_file)
+        .map_err(|error| ExposureError::KeptPorts(config.kept_ports_file.clone(), error))?;
+
+    let (send_nodes, mut node_changes) = mpsc::channel(MAX_ITEMS);
+    let (send_rules, host_rules) = watch::channel(None);
+    let (annotation, wanted) = watch::channel(Value::Null);
+    let name = config.node_name.clone();
+    let reader = Reader {
+        network: Network::open()?,
+        kept,
+        informers: informers.clone(),
+        node: name.clone(),
+    };
+
+    let mut tasks = JoinSet::new();
+    tasks.spawn(informers.subscribe(Scope::network_of_nodes(), send_nodes));
+    tasks.spawn(annotations::publish(informers.client().clone(), name, wanted));
+    let reading = reader.follow(InputRulesWatch::open()?, send_rules);
+    tasks.spawn(async move { match reading.await {} });
+
+    let nodes = NodeTable::default();
+    let mut state =
+        State { config, table, nodes, host_rules, annotation, loaded: None, failure: None };
+    let mut has_new_nodes = false;
+    loop {
+        tokio::select! {
+            Some((_, change)) = node_changes.recv() => {
+                // The routes report a Node that cannot be decoded.
+                has_new_nodes |= state.nodes.apply(&change).unwrap_or(false);
+                if !node_changes.is_empty() || (state.loaded.is_some() && !has_new_nodes) {
+                    continue;
+                }
+            }
+            Ok(()) = state.host_rules.changed() => {}
+            Ok(()) = state.config.pod_routers.changed() => {}
+            () = kernel.drifted() => state.loaded = None,
+            () = tokio::time::sleep(RETRY), if state.failure.is_some() => {}
+            _ = drain.wait_for(|drain| *drain) => return Ok(()),
+        }
+        has_new_nodes = false;
+        state.commit();
+    }
+}
+
+struct State {
+    config: ExposureConfig,
+    table: Table,
+    nodes: NodeTable,
+    /// `None` until the firewall has been read.
+    host_rules: watch::Receiver<Option<Report>>,
+    annotation: watch::Sender<Value>,
+    /// What the kernel has, with the addresses of the cluster's machines.
+    loaded: Option<(Exposure, BTreeSet<IpAddr>)>,
+    /// Why the last write failed.
+    failure: Option<String>,
+}
+
+impl State {
+    /// Until both are known, the table of the previous process stays.
+    fn commit(&mut self) {
+        let report = self.host_rules.borrow_and_update().clone();
+        let Some(mut report) = report.filter(|_| self.nodes.is_synced()) else { return };
+
+        let routed = self.routed();
+        if let Routed::Only(ranges) = &routed {
+            report.routed_clients = Some(ranges.iter().map(ToString::to_string).collect());
+        }
+        let exposure = Exposure {
+            links: format!("kn{}", self.config.instance),
+            pod_cidrs: self.config.cluster_cidrs.clone(),
+            service_cidrs: self.config.service_cidrs.clone(),
+            routed,
+            firewall: report.firewall.clone(),
+        };
+
+        match self.load(exposure) {
+            Ok(()) => self.failure = None,
+            Err(error) => {
+                let message = format!(
+                    "failed to load the rules for clients outside the cluster; will retry: {error}"
+                );
+                if self.failure.replace(message.clone()).as_ref() != Some(&message) {
+                    HostNetwork::current().warn("HostNetworkSetupFailed", message);
+                }
+                return;
+            }
+        }
+        self.publish(report);
+    }
+
+    /// An administrator who advertises the Pod CIDRs wants them reached. The Node's annotation
+    /// bridges a restart.
+    fn routed(&self) -> Routed {
+        let announced = self.nodes.pod_routers(&self.config.node_name).unwrap_or_default();
+        let is_advertised = !announced.is_empty() || !self.config.pod_routers.borrow().is_empty();
+        let ranges = self.config.routed_clients.clone().filter(|_| !is_advertised);
+        ranges.map_or(Routed::Open, Routed::Only)
+    }
+
+    fn load(&mut self, exposure: Exposure) -> Result<(), NetfilterError> {
+        let machines = self.nodes.source_addresses();
+        match self.loaded.take() {
+            Some((loaded, known)) if loaded == exposure => {
+                self.table.change(&machine_changes(&known, &machines))?;
+            }
+            _ => self.table.replace(&exposure.rules(&machines))?,
+        }
+        self.loaded = Some((exposure, machines));
+        Ok(())
+    }
+
+    fn publish(&self, report: Report) {
+        let is_registered = self.nodes.pod_routers(&self.config.node_name).is_some();
+        let wanted = if is_registered { json!({REPORT: report.annotation()}) } else { Value::Null };
+
+        // A Node that is deleted loses the annotation, and gets it again once it is back.
+        self.annotation.send_if_modified(|current| {
+            std::mem::replace(current, wanted) != *current && is_registered
+        });
+    }
+}
+
+/// Follows the host's firewall.
+struct Reader {
+    network: Network,
+    kept: KeptPorts,
+    informers: Informers,
+    node: String,
+}
+
+impl Reader {
+    async fn follow(
+        mut self,
+        mut watch: InputRulesWatch,
+        send: watch::Sender<Option<Report>>,
+    ) -> Infallible {
+        let host = HostNetwork::current();
+        let mut reported = BTreeSet::new();
+
+        loop {
+            let HostRules { report, warnings } = match self.read().await {
+                Ok(rules) => rules,
+                Err(error) => {
+                    warn!(%error, "failed to read the host's firewall; will retry");
+                    tokio::time::sleep(RETRY).await;
+                    continue;
+                }
+            };
+
+            for (reason, message) in warnings.difference(&reported) {
+                host.warn(reason, message.clone());
+            }
+            reported = warnings;
+            send.send_if_modified(|current| current.replace(report) != *current);
+            watch.changed().await;
+        }
+    }
+
+    async fn read(&mut self) -> Result<HostRules, Box<dyn std::error::Error + Send + Sync>> {
+        let InputRules { firewall, ignored } =
+            tokio::task::spawn_blocking(InputRules::read).await??;
+        let kept = self.kept.update(&firewall, &self.informers, &self.node).await?;
+
+        let ignored = ignored.iter().map(|it| format!("published ports are not subject to {it}"));
+        let guesses = firewall.guesses().map(|it| format!("published ports are closed by {it}"));
+        let mut warnings =
+            BTreeSet::from_iter(ignored.chain(guesses).map(|it| ("HostFirewallUnreadable", it)));
+
+        let kept_ports = Vec::from_iter(kept.iter().map(ToString::to_string));
+        if !kept.is_empty() {
+            let message = format!(
+                "these published ports were in use before the upgrade, and stay open until a rule \
+                 of the host's firewall allows or denies them: {}",
+                kept_ports.join(", ")
+            );
+            warnings.insert(("PortsKeptOpen", message));
+        }
+
+        let mut report =
+            Report { firewall: firewall.with_open_ports(&kept), kept_ports, ..Report::default() };
+        if !report.firewall.is_open() {
+            report.uplink =
+                self.network.uplink_names(&[]).await?.into_iter().next().unwrap_or_default();
+        }
+        Ok(HostRules { report, warnings })
+    }
+}
