@@ -4,6 +4,7 @@
 //! and the Service rules do.
 
 mod kept_ports;
+mod machines;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -11,21 +12,22 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::Cidr;
 use knarr_host_network_core::exposure::{Exposure, REPORT, Report, Routed, machine_changes};
-use knarr_informer::{Informers, Scope};
+use knarr_informer::{ENDPOINT_SLICES, Informers, Scope, Subset};
 use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_net::{
     HostNetwork, InputRules, InputRulesWatch, NetError, NetfilterError, Network, Table,
 };
-use knarr_pod_routes_core::NodeTable;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::warn;
 
 use self::kept_ports::KeptPorts;
 pub use self::kept_ports::keep_ports_in_use;
+use self::machines::Machines;
 use crate::annotations;
 
 /// The length of the queue of watch events.
@@ -88,7 +90,7 @@ pub async fn run(
     let kept = KeptPorts::load(&config.kept_ports_file)
         .map_err(|error| ExposureError::KeptPorts(config.kept_ports_file.clone(), error))?;
 
-    let (send_nodes, mut node_changes) = mpsc::channel(MAX_ITEMS);
+    let (send, mut changes) = mpsc::channel(MAX_ITEMS);
     let (send_rules, host_rules) = watch::channel(None);
     let (annotation, wanted) = watch::channel(Value::Null);
     let name = config.node_name.clone();
@@ -100,21 +102,22 @@ pub async fn run(
     };
 
     let mut tasks = JoinSet::new();
-    tasks.spawn(informers.subscribe(Scope::network_of_nodes(), send_nodes));
+    let api_servers = Subset::Named(ObjectKey::new("default", "kubernetes"));
+    tasks.spawn(informers.subscribe_to(Scope::all(ENDPOINT_SLICES), api_servers, send.clone()));
+    tasks.spawn(informers.subscribe(Scope::network_of_nodes(), send));
     tasks.spawn(annotations::publish(informers.client().clone(), name, wanted));
     let reading = reader.follow(InputRulesWatch::open()?, send_rules);
     tasks.spawn(async move { match reading.await {} });
 
-    let nodes = NodeTable::default();
+    let machines = Machines::default();
     let mut state =
-        State { config, table, nodes, host_rules, annotation, loaded: None, failure: None };
-    let mut has_new_nodes = false;
+        State { config, table, machines, host_rules, annotation, loaded: None, failure: None };
+    let mut has_new_machines = false;
     loop {
         tokio::select! {
-            Some((_, change)) = node_changes.recv() => {
-                // The routes report a Node that cannot be decoded.
-                has_new_nodes |= state.nodes.apply(&change).unwrap_or(false);
-                if !node_changes.is_empty() || (state.loaded.is_some() && !has_new_nodes) {
+            Some((resource, change)) = changes.recv() => {
+                has_new_machines |= state.machines.apply(resource, &change);
+                if !changes.is_empty() || (state.loaded.is_some() && !has_new_machines) {
                     continue;
                 }
             }
@@ -124,7 +127,7 @@ pub async fn run(
             () = tokio::time::sleep(RETRY), if state.failure.is_some() => {}
             _ = drain.wait_for(|drain| *drain) => return Ok(()),
         }
-        has_new_nodes = false;
+        has_new_machines = false;
         state.commit();
     }
 }
@@ -132,7 +135,7 @@ pub async fn run(
 struct State {
     config: ExposureConfig,
     table: Table,
-    nodes: NodeTable,
+    machines: Machines,
     /// `None` until the firewall has been read.
     host_rules: watch::Receiver<Option<Report>>,
     annotation: watch::Sender<Value>,
@@ -146,7 +149,7 @@ impl State {
     /// Until both are known, the table of the previous process stays.
     fn commit(&mut self) {
         let report = self.host_rules.borrow_and_update().clone();
-        let Some(mut report) = report.filter(|_| self.nodes.is_synced()) else { return };
+        let Some(mut report) = report.filter(|_| self.machines.is_synced()) else { return };
 
         let routed = self.routed();
         if let Routed::Only(ranges) = &routed {
@@ -178,14 +181,14 @@ impl State {
     /// An administrator who advertises the Pod CIDRs wants them reached. The Node's annotation
     /// bridges a restart.
     fn routed(&self) -> Routed {
-        let announced = self.nodes.pod_routers(&self.config.node_name).unwrap_or_default();
+        let announced = self.machines.nodes.pod_routers(&self.config.node_name).unwrap_or_default();
         let is_advertised = !announced.is_empty() || !self.config.pod_routers.borrow().is_empty();
         let ranges = self.config.routed_clients.clone().filter(|_| !is_advertised);
         ranges.map_or(Routed::Open, Routed::Only)
     }
 
     fn load(&mut self, exposure: Exposure) -> Result<(), NetfilterError> {
-        let machines = self.nodes.source_addresses();
+        let machines = self.machines.addresses();
         match self.loaded.take() {
             Some((loaded, known)) if loaded == exposure => {
                 self.table.change(&machine_changes(&known, &machines))?;
@@ -197,7 +200,7 @@ impl State {
     }
 
     fn publish(&self, report: Report) {
-        let is_registered = self.nodes.pod_routers(&self.config.node_name).is_some();
+        let is_registered = self.machines.nodes.pod_routers(&self.config.node_name).is_some();
         let wanted = if is_registered { json!({REPORT: report.annotation()}) } else { Value::Null };
 
         // A Node that is deleted loses the annotation, and gets it again once it is back.
