@@ -13,7 +13,7 @@ use knarr_views_core::ServiceExternalTrafficPolicy;
 use super::destination::{Destination, TraceTarget};
 use super::{Client, Step, Trace, host, zone};
 use crate::snapshot::Unknown;
-use crate::{Code, Finding, NODES, Object, SERVICES, Snapshot, host_firewall, node, target};
+use crate::{Code, NODES, Object, SERVICES, Snapshot, host_firewall, node, target};
 
 const LAYER: &str = "firewall";
 
