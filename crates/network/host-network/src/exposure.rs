@@ -65,7 +65,7 @@ pub enum ExposureError {
     #[error("the rules for clients outside the cluster need nftables: {0}")]
     Netfilter(#[from] NetfilterError),
     /// The file of the kept ports is unreadable or damaged.
-    #[error("failed to read {}: {1}; correct it, or delete it to close its ports", .0.display())]
+    #[error("failed to read {0:?}: {1}; correct it, or delete it to close its ports")]
     KeptPorts(PathBuf, std::io::Error),
 }
 
