@@ -172,7 +172,8 @@ impl Shim {
         let shim_pid = std::process::id().cast_signed();
         let pid_flag = if spec.pid == NamespaceMode::Container { sys::NEWPID } else { 0 };
         let Some(process) = sys::fork(pid_flag | sys::NEWNS).context(|| "fork".into())? else {
-            // In the child, which never returns.
+            // In the child, which never returns. Holding `ours` would hide the shim's death.
+            drop(ours);
             let bundle = Bundle { dir: &dir, spec: &spec, sandbox: &self.record.spec, shim_pid };
             let init_type = InitType::Standard { bundle, hierarchies: &self.hierarchies };
             let users = self.users_of(&spec);
@@ -438,7 +439,8 @@ impl Shim {
 
         let (ours, theirs) = protocol::pair().context(|| "socket".into())?;
         let Some(forked) = sys::fork(0).context(|| "fork".into())? else {
-            // In the child, which never returns.
+            // In the child, which never returns. Holding `ours` would hide the shim's death.
+            drop(ours);
             let member = container.process.pidfd.as_fd();
             let processes = Some(Processes { member, pid: init, proc: None });
             let init_type = InitType::Setns { container: member };
