@@ -59,6 +59,24 @@ fn three_voters(machine: &Machine, flags: &str) -> [Running; 3] {
 }
 
 #[test]
+fn why_reports_a_migration_for_as_long_as_it_waits_for_a_server() {
+    alone(|machine| {
+        let [_a, _b, mut c] = three_voters(machine, "");
+        let is_reported =
+            || machine.knarr("why -A --kubeconfig @k0").out.contains("MigrationIncomplete");
+        c.end(Signal::TERM);
+
+        // An earlier release's objects lack the record.
+        eventually(PATIENCE, "`why` reports the migration", || {
+            kubectl(machine, 0, "annotate namespace kube-system knarr.io/migrations-");
+            is_reported()
+        });
+        let _c = ready(server(machine, 2, ""));
+        eventually(PATIENCE, "the report ends", || !is_reported());
+    });
+}
+
+#[test]
 fn server_warns_that_it_replaces_the_default_peer_url_of_etcd() {
     alone(|machine| {
         let server = server(machine, 0, "--listen-peer-urls http://localhost:2380");

@@ -156,8 +156,8 @@ impl<'a> User<'a> {
         self.assert_serves();
         self.assert_reset_leaves_nothing();
         let restored = self.run("knarr restore ~/backup; knarr images load busybox; knarr up -d");
-        let restored = restored.success();
-        assert!(restored.contains("--nodes=2") && restored.contains("start it with `knarr up`"));
+        assert!(restored.err.contains("--nodes=2"), "{restored}");
+        assert!(restored.success().contains("start it with `knarr up`"));
         eventually(PATIENCE, "the claim has its file", || {
             self.exec("client", "cat /data/file").out == "kept\n"
         });

@@ -148,37 +148,6 @@ fn store_is_migrated_again_after_an_older_state_is_restored() {
 }
 
 #[test]
-fn why_reports_a_migration_for_as_long_as_it_fails() {
-    const WEBHOOK: &str = "
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingWebhookConfiguration
-metadata: {name: down}
-webhooks:
-- name: down.example.com
-  admissionReviewVersions: [v1]
-  sideEffects: None
-  clientConfig: {url: 'https://127.0.0.1:1/'}
-  rules: [{apiGroups: [''], apiVersions: [v1], operations: [UPDATE], resources: [namespaces]}]
-  matchConditions:
-  - name: record
-    expression: has(object.metadata.annotations) &&
-      'knarr.io/migrations' in object.metadata.annotations
-";
-
-    alone(|machine| {
-        let _server = machine.server();
-        let is_reported =
-            || machine.knarr("why -A @kubeconfig").out.contains("MigrationIncomplete");
-        machine.apply(WEBHOOK);
-
-        machine.kubectl("annotate namespace kube-system knarr.io/migrations-");
-        eventually(PATIENCE, "`why` reports the migration", is_reported);
-        machine.kubectl("delete validatingwebhookconfiguration down");
-        eventually(PATIENCE, "the report ends", || !is_reported());
-    });
-}
-
-#[test]
 fn check_upgrade_names_overgrown_claims_in_an_older_state() {
     alone(|machine| {
         let _up = machine.up();

@@ -129,8 +129,9 @@ fn restart_and_restore_keep_the_flags_of_a_server() {
         second.end(Signal::TERM);
 
         fs::remove_dir_all(machine.path("data")).unwrap();
-        let effect = machine.knarr("restore @a.knarr @data").success();
-        assert!(effect.contains("machine and group: --kubeconfig="), "{effect}");
+        let restore = machine.knarr("restore @a.knarr @data");
+        assert!(restore.err.contains("machine and group: --kubeconfig="), "{restore}");
+        restore.success();
         let _third = server(machine, "");
         assert_protected();
     });
