@@ -98,7 +98,7 @@ fn pods_and_services_do_not_take_the_port_of_a_host_process() {
         );
 
         // A process that starts later takes nothing, and both holders report it.
-        let _later = TcpListener::bind(("0.0.0.0", 2390)).unwrap();
+        let _later = TcpListener::bind((NODE, 2390)).unwrap();
         for holder in ["Pod", "Service"] {
             let message = format!("reach this {holder} instead");
             eventually(PATIENCE, holder, || machine.kubectl("get events").contains(&message));
