@@ -74,8 +74,10 @@ fn of_port(port: Port, node: &Object<'_>, report: &Report) -> Option<Finding> {
     };
 
     if report.firewall.has_exception(port) {
-        let text = format!("port {port} is open to some clients, and closed to the others");
-        return Some(Finding { code: Code::Detail, ..blocked(&text, &block, None, port) });
+        // The command for all clients would undo a deliberate restriction.
+        let text =
+            format!("port {port} is open to some clients, and closed to the others by {block}");
+        return Some(Finding::detail(text).remedy("to check or admit one, trace from its address"));
     }
     let text = format!("port {port} is closed to other machines");
     Some(blocked(&text, &block, None, port).suspicion())
