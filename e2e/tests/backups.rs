@@ -454,7 +454,7 @@ fn interrupted_restore_can_be_repeated_and_never_gets_a_new_ca() {
         assert!(machine.knarr(start).failure().contains("the store holds a cluster"));
 
         fs::write(machine.path("data/new-ca"), "").unwrap();
-        server(machine, "").end(Signal::TERM);
+        server(machine, "--forget secrets-encryption").end(Signal::TERM);
         assert!(ca() != original && !machine.path("data/new-ca").exists());
 
         fs::remove_dir_all(machine.path("data")).unwrap();

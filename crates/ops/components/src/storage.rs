@@ -104,7 +104,8 @@ pub(crate) fn create_encryption_file(file: &Path, store: &Store) -> Result<(), F
     if has_encrypted {
         return Err(Fatal(format!(
             "--secrets-encryption: {} is missing, but Secrets are encrypted: restore it from a \
-             backup, or start without the flag and delete those Secrets",
+             backup, or start without the flag \
+             (--forget secrets-encryption) and delete those Secrets",
             file.display()
         )));
     }
