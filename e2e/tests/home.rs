@@ -275,9 +275,12 @@ fn image_imported_from_stdin_reaches_every_node() {
 #[test]
 fn load_balancer_port_node_port_and_published_port_answer_on_loopback() {
     alone(|machine| {
-        let ports = "--publish 8080:80 --publish 127.0.0.1:443:443 --node-name n";
-        let start = up_detached(machine, &format!("@data @root @kubeconfig {ports}"));
-        assert!(start.err.contains("--publish for port 443: the gateway serves it"), "{start}");
+        let place = "@data @root @kubeconfig --node-name n --publish 8080:80";
+        let refusal =
+            up_detached(machine, &format!("{place} --publish 127.0.0.1:443:443")).failure();
+        assert!(refusal.contains("the gateway serves it on all addresses"), "{refusal}");
+
+        let start = up_detached(machine, &format!("{place} --publish 443:443"));
         assert!(start.out.contains("published ports: localhost:8080 -> 80\n"), "{start}");
         start.success();
 

@@ -57,8 +57,10 @@ pub(crate) struct RestoreFlags {
     /// Only verify the backup and print the revisions that it covers.
     #[arg(long, conflicts_with = "in_place")]
     check: bool,
+    /// Restore volumes even if the file system refuses their extended attributes or ACLs.
+    ///
     /// With --check, exit with 0 even if volumes are missing or may be torn.
-    #[arg(long, requires = "check")]
+    #[arg(long, conflicts_with = "namespace")]
     allow_incomplete: bool,
     /// Roll back the control plane that is running on --data-dir.
     ///
@@ -399,15 +401,21 @@ impl<'a> Backup<'a> {
 
         let refused = volumes::restore(self.open_again()?, content, missing, &flags.root_dir)
             .map_err(|error| failed(file, format!("failed to restore volumes: {error}")))?;
-        if refused > 0 {
-            eprintln!(
-                "knarr: WARNING: the file system refused extended attributes or ACLs ({refused}); \
-                 to keep them, restore as root on a file system like the original"
-            );
-        }
-
         let created: Vec<_> =
             missing.iter().map(|it| volumes::destination(it, &flags.root_dir)).collect();
+
+        if refused > 0 {
+            let loss = format!("the file system refused {refused} extended attributes or ACLs");
+            if !flags.allow_incomplete {
+                // Another run would take them for volumes that the machine already has.
+                created.iter().try_for_each(fs::remove_dir_all)?;
+                return Err(Fatal(format!(
+                    "nothing was restored, because {loss}: restore as root on a file system like \
+                     the original, or add --allow-incomplete"
+                )));
+            }
+            eprintln!("knarr: WARNING: {loss}");
+        }
         created.iter().for_each(|dir| println!("Restored the volume {}", dir.display()));
         Ok(created)
     }

@@ -256,11 +256,11 @@ impl Cluster {
         // A server without a member has no address. Its next start repeats the claim.
         let sites = socket::ask(&self.data, Request::Sites, b"").await.unwrap_or_default();
         let member = knarr_diagnosis_core::sites::address(&sites["here"]);
-        if let Err(error) = default_tokens::claim(&self.client, &self.data, &member).await {
-            println!(
-                "warning: failed to tie the token to this member; restart the server: {error}"
-            );
-        }
+        default_tokens::claim(&self.client, &self.data, &member).await.map_err(|error| {
+            Fatal(format!(
+                "failed to tie the new token to this member; restart the server: {error}"
+            ))
+        })?;
         Ok(())
     }
 

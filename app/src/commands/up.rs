@@ -168,7 +168,7 @@ fn start_data_plane(
     let paths = flags.node.paths();
     let data_plane = DataPlane::of_node(&paths, &flags.server.data_dir, shutdown);
 
-    ports::resolve(flags, network);
+    ports::resolve(flags, network)?;
     ports::reserve_gateway_ports(flags, &data_plane);
 
     let is_dry_run = flags.server.backend.group.is_dry_run();

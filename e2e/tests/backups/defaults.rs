@@ -183,3 +183,23 @@ fn restored_copy_leaves_addresses_and_backups_to_its_original_while_that_answers
         });
     });
 }
+
+#[test]
+fn restore_fails_where_the_file_system_refuses_extended_attributes() {
+    alone(|machine| {
+        let rows = volume(machine, "pvc-a").join("rows");
+        fs::write(&rows, "1").unwrap();
+        rustix::fs::setxattr(&rows, "user.a", b"1", rustix::fs::XattrFlags::empty()).unwrap();
+        machine.knarr("backup --volumes-only @a.knarr @root").success();
+
+        fs::create_dir(machine.path("plain")).unwrap();
+        let mut mount = Command::new("mount");
+        Outcome::of(mount.args(["-t", "ramfs", "none"]).arg(machine.path("plain"))).success();
+
+        let restore = "restore @a.knarr --volumes-only --yes --root-dir @plain";
+        let error = machine.knarr(restore).failure();
+        assert!(error.contains("nothing was restored"), "{error}");
+        let restored = machine.knarr(&format!("{restore} --allow-incomplete")).success();
+        assert!(restored.contains("Restored the volume"), "{restored}");
+    });
+}

@@ -49,9 +49,11 @@ pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
     }
 
     // Revoke the tokens first, because a server that removes itself can no longer write.
-    if let Ok(Some((client, ids))) = tokens {
-        revoke_tokens(&client, &ids).await;
-    }
+    let revoked = match tokens {
+        Ok(Some((client, ids))) => revoke_tokens(&client, &ids).await,
+        Ok(None) => Ok(()),
+        Err(error) => Err(error.to_string()),
+    };
 
     check_refusal(&ask(data, Request::Remove, id).await?)?;
     println!(
@@ -60,18 +62,21 @@ pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
          member add` with --initial-cluster-state=existing.",
         flags.member
     );
-    Ok(())
+    revoked.map_err(|cause| {
+        Fatal(format!("its tokens stay valid ({cause}): remove them with `knarr token revoke`"))
+    })
 }
 
-async fn revoke_tokens(client: &Client, ids: &[String]) {
+/// Tries every token, and fails with the causes for those that stay valid.
+async fn revoke_tokens(client: &Client, ids: &[String]) -> Result<(), String> {
+    let mut failures = Vec::new();
     for id in ids {
         match server_token::revoke(client, id).await {
             Ok(_) => println!("Revoked token {id}."),
-            Err(error) => {
-                println!("WARNING: token {id} stays valid; use `knarr token revoke`: {error}");
-            }
+            Err(error) => failures.push(format!("{id}: {error}")),
         }
     }
+    if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
 }
 
 /// Prints the effect on quorum, asks for confirmation, and demotes a voter to a follower.

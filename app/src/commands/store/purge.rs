@@ -90,7 +90,7 @@ fn describe_purge(data: &Path) -> Result<Vec<String>, Fatal> {
     let mut lines =
         vec![format!("Deletes the history of {dir}, revisions {} to {}.", oldest.0, newest.0)];
     lines.extend(unencrypted(past.state(&KeyRange::prefix(""), newest)?.kvs.into_iter()));
-    lines.extend(warnings_about_copies(data));
+    lines.extend(warnings_about_copies(data)?);
     Ok(lines)
 }
 
@@ -140,9 +140,32 @@ fn unencrypted(state: impl Iterator<Item = KeyValue>) -> Option<String> {
 }
 
 /// Warnings about copies of earlier states, which a purge leaves alone.
-fn warnings_about_copies(data: &Path) -> impl Iterator<Item = String> {
-    let entries = fs::read_dir(data).into_iter().flatten().flatten();
-    let copies = entries.filter(|it| it.file_name().to_string_lossy().starts_with("superseded-"));
-    copies
-        .map(|it| format!("WARNING: {} holds old objects and is not purged.", it.path().display()))
+fn warnings_about_copies(data: &Path) -> Result<Vec<String>, Fatal> {
+    let mut warnings = Vec::new();
+    for entry in fs::read_dir(data)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name == "backups"
+            || ["superseded-", "store.damaged-"].iter().any(|it| name.starts_with(it))
+        {
+            let path = entry.path();
+            warnings
+                .push(format!("WARNING: {} holds old objects and is not purged.", path.display()));
+        }
+    }
+    Ok(warnings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_copy_of_an_earlier_state_is_named() {
+        let data = tempfile::tempdir().unwrap();
+        for name in ["backups", "store", "store.damaged-1", "superseded-1"] {
+            fs::create_dir(data.path().join(name)).unwrap();
+        }
+        assert_eq!(warnings_about_copies(data.path()).unwrap().len(), 3);
+    }
 }

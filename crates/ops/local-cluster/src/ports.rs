@@ -171,7 +171,8 @@ pub fn reserve_gateway_ports(flags: &mut UpFlags, data_plane: &DataPlane) {
 
 /// Finds the nodes that `--publish` names. Drops a mapping of the gateway's own port, such as
 /// `80:80`: the gateway serves it on all of the host's addresses, and could not bind it otherwise.
-pub fn resolve(flags: &mut UpFlags, network: Option<&NodeNetwork>) {
+/// So it refuses one that asks for fewer addresses.
+pub fn resolve(flags: &mut UpFlags, network: Option<&NodeNetwork>) -> Result<(), Fatal> {
     if let Some(GatewayPorts { http, https }) = GatewayPorts::of(flags)
         && !selection::is_rootless()
     {
@@ -181,13 +182,18 @@ pub fn resolve(flags: &mut UpFlags, network: Option<&NodeNetwork>) {
             .publish
             .extract_if(.., |it| gateway_mappings.contains(&(it.host_port, it.port)));
         for mapping in dropped {
-            let names_address = mapping.address.is_some_and(|it| !it.is_unspecified());
-            let names_child_node = mapping.node.is_some_and(|number| number > 1);
-            if names_address || names_child_node {
+            let port = mapping.host_port;
+            if mapping.address.is_some_and(|it| !it.is_unspecified()) {
+                return Err(Fatal(format!(
+                    "--publish cannot limit port {port} to {}, because the gateway serves it on all \
+                     addresses: use --name, another host port, or the host's firewall",
+                    mapping.on_host()
+                )));
+            }
+            if mapping.node.is_some_and(|number| number > 1) {
                 let warning = format!(
-                    "ignoring the address and node in --publish for port {}: the gateway serves \
-                     it, on all addresses; use --name or another host port",
-                    mapping.host_port
+                    "ignoring the node in --publish for port {port}: the gateway serves it; use \
+                     --name or another host port"
                 );
                 tracing::warn!("{warning}");
                 sd_notify::warning(&warning);
@@ -199,6 +205,7 @@ pub fn resolve(flags: &mut UpFlags, network: Option<&NodeNetwork>) {
         let child = published.node.filter(|number| *number > 1).zip(network);
         published.node_address = child.map(|(number, network)| network.addresses(number)[0]);
     }
+    Ok(())
 }
 
 #[cfg(test)]
