@@ -104,8 +104,8 @@ pub(crate) fn create_encryption_file(file: &Path, store: &Store) -> Result<(), F
     if has_encrypted {
         return Err(Fatal(format!(
             "--secrets-encryption: {} is missing, but Secrets are encrypted: restore it from a \
-             backup, or start without the flag \
-             (--forget secrets-encryption) and delete those Secrets",
+             backup, or start with --forget secrets-encryption in place of the flag \
+             and delete those Secrets",
             file.display()
         )));
     }

@@ -115,8 +115,7 @@ async fn refuse_running(rivals: impl Iterator<Item = Named>) -> Result<(), Error
         [] => Ok(()),
         running => Err(Error::Cancelled(format!(
             "--force-new-cluster: {}{} still accepts connections, and would become a second \
-             cluster or lose its newer writes: start without the flag \
-             (--forget secrets-encryption), or stop all other voters \
+             cluster or lose its newer writes: start without the flag, or stop all other voters \
              first",
             if running.len() > 1 { "each of " } else { "" },
             running.join(", ")
