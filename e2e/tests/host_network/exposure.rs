@@ -7,7 +7,7 @@ use knarr_e2e::{Machine, Neighbour, Outcome, PATIENCE, Running, alone, eventuall
 use rustix::process::Signal;
 
 use super::software::{Bus, ufw};
-use super::{DNS, Pod, sh, start, start_docker, until_event};
+use super::{Pod, sh, start, start_docker, until_event};
 
 const NODE: &str = "10.9.0.1";
 const NODE_V6: &str = "fd09::1";
@@ -126,11 +126,17 @@ fn stranger_with_a_route_reaches_only_published_ports_unless_its_range_is_allowe
         let cluster_ip = machine.value("service/db", ".spec.clusterIP");
         until_open(&two, &PUBLISHED);
 
-        for (address, port) in [(&*db.ip, 80), (&cluster_ip, 5432), ("10.43.0.1", 443), (DNS, 53)] {
-            let is_served = address != DNS;
-            eventually(PATIENCE, address, || !is_served || reaches(&three, address, port));
+        for (address, port) in [(&*db.ip, 80), (&cluster_ip, 5432), ("10.43.0.1", 443)] {
+            eventually(PATIENCE, address, || reaches(&three, address, port));
             assert!(!reaches(&two, address, port), "{address}");
         }
+
+        // A VPN's conntrack mark has knarr's bit for cluster IPs.
+        let _host_process = TcpListener::bind((NODE, 82)).unwrap();
+        sh("nft 'add table inet vpn
+            add chain inet vpn in { type filter hook input priority -100; ct mark set 0xf41; }'");
+        assert!(reaches(&two, NODE, 82));
+
         let trace = machine.knarr("trace 10.9.0.2 pod/db:80 @kubeconfig");
         assert!(!trace.status.success() && trace.out.contains("--routed-clients"), "{trace}");
     });
@@ -158,6 +164,24 @@ fn forwarding_policy_of_docker_does_not_close_a_port_with_a_remote_endpoint() {
 }
 
 #[test]
+fn other_nodes_of_the_machine_follow_its_firewall() {
+    alone(|machine| {
+        let [two, _] = strangers();
+        sh("echo 1 >/proc/sys/net/ipv4/ip_forward
+             iptables-legacy -A INPUT -p tcp --dport 30432 -j ACCEPT");
+        let _up = start(machine, "--nodes 2", None);
+        machine.kubectl("cordon node-1-2");
+        let _db = publish(machine);
+        let second = machine.value("node/node-1-2", ".status.addresses[0].address");
+        eventually(PATIENCE, "its node port is open", || reaches(&two, &second, 30432));
+
+        // The table keeps its size, and sends no notification.
+        sh("iptables-legacy -R INPUT 1 -p tcp --dport 30432 -j DROP");
+        eventually(PATIENCE, "its node port is closed", || !reaches(&two, &second, 30432));
+    });
+}
+
+#[test]
 fn upgrade_keeps_ports_in_use_open_until_a_rule_names_them() {
     alone(|machine| {
         let [two, _] = strangers();
@@ -175,7 +199,7 @@ fn upgrade_keeps_ports_in_use_open_until_a_rule_names_them() {
             assert!(check.contains(words), "{check}");
         }
 
-        let _up = start(machine, FLAGS, None);
+        let _up = start(machine, &format!("{FLAGS} --network-resync-period 200ms"), None);
         until_open(&two, &[5432, 30432]);
         assert!(!reaches(&two, NODE, 82));
         until_event(machine, "node-1", "PortsKeptOpen", "5432/tcp, 30432/tcp");
@@ -187,5 +211,8 @@ fn upgrade_keeps_ports_in_use_open_until_a_rule_names_them() {
         });
         ufw(machine, "delete allow 30432/tcp");
         until_open(&two, &[5432]);
+
+        machine.kubectl("delete service db");
+        eventually(PATIENCE, "an unused port is forgotten", || !file.exists());
     });
 }

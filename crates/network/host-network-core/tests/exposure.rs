@@ -221,3 +221,51 @@ proptest! {
         prop_assert!(!is_open(&Firewall::new(&rulesets), "192.0.2.1", "80/tcp"));
     }
 }
+
+#[test]
+fn bans_and_built_in_rules_do_not_end_a_kept_port() {
+    let firewall = iptables(&[
+        "-P INPUT DROP",
+        "-N ufw-skip-to-policy-input",
+        "-A INPUT -s 203.0.113.66/32 -p tcp -m multiport --dports 80,443 -j REJECT",
+        "-A INPUT -i virbr0 -p udp -m udp --dport 53 -j ACCEPT",
+        "-A INPUT -d 224.0.0.251/32 -p udp -m udp --dport 5353 -j ACCEPT",
+        "-A INPUT -p tcp -m tcp --dport 445 -j ufw-skip-to-policy-input",
+        "-A ufw-skip-to-policy-input -j DROP",
+    ]);
+    for name in ["80/tcp", "53/udp", "5353/udp", "445/tcp"] {
+        assert!(!firewall.names(port(name)), "{name}");
+    }
+}
+
+#[test]
+fn any_number_of_bans_closes_nothing_else() {
+    let ban =
+        |n: u32| format!("-A INPUT -s 100.64.{}.{}/32 -p tcp --dport 22 -j DROP", n / 250, n % 250);
+    let firewall = iptables(&[&Vec::from_iter((0..10_100).map(ban)).join("\n")]);
+
+    assert!(is_open(&firewall, "", "80/tcp") && is_open(&firewall, "100.65.0.1", "22/tcp"));
+    assert!(!is_open(&firewall, "100.64.40.1", "22/tcp"));
+}
+
+#[test]
+fn port_that_both_sides_of_an_unknown_jump_accept_is_open() {
+    let firewall = iptables(&[
+        "-P INPUT DROP",
+        "-N home",
+        "-A INPUT -m mac --mac-source 02:00:00:00:00:01 -g home",
+        "-A INPUT -p tcp -m multiport --dports 80,81 -j ACCEPT",
+        "-A home -p tcp -m multiport --dports 80,82 -j ACCEPT",
+        "-A home -j REJECT",
+    ]);
+    assert_eq!(
+        ["80/tcp", "81/tcp", "82/tcp"].map(|it| is_open(&firewall, "", it)),
+        [true, false, false]
+    );
+}
+
+#[test]
+fn port_for_ipsec_only_is_closed() {
+    let firewall = iptables(&["-A INPUT -m policy --dir in --pol none -j DROP"]);
+    assert!(!is_open(&firewall, "", "80/tcp") && firewall.guesses().next().is_none());
+}

@@ -5,9 +5,9 @@
 
 mod kept_ports;
 mod machines;
+mod reader;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,16 +18,14 @@ use knarr_host_network_core::exposure::{Exposure, REPORT, Report, Routed, machin
 use knarr_informer::{ENDPOINT_SLICES, Informers, Scope, Subset};
 use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::sets::TableKind;
-use knarr_net::{
-    HostNetwork, InputRules, InputRulesWatch, NetError, NetfilterError, Network, Table,
-};
+use knarr_net::{HostNetwork, InputRulesWatch, NetError, NetfilterError, Network, Table};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tracing::warn;
 
 use self::kept_ports::KeptPorts;
 pub use self::kept_ports::keep_ports_in_use;
 use self::machines::Machines;
+use self::reader::Reader;
 use crate::annotations;
 
 /// The length of the queue of watch events.
@@ -46,6 +44,8 @@ pub struct ExposureConfig {
     pub cluster_cidrs: Vec<Cidr>,
     /// The cluster's Service CIDRs.
     pub service_cidrs: Vec<Cidr>,
+    /// The ranges of the nodes that other machines reach only through this one.
+    pub local_node_cidrs: Vec<Cidr>,
     /// The ranges that may connect to Pod addresses and cluster IPs. `None` if a CNI provider owns
     /// the Pod network, and with it that decision.
     pub routed_clients: Option<Vec<Cidr>>,
@@ -69,13 +69,6 @@ pub enum ExposureError {
     KeptPorts(PathBuf, std::io::Error),
 }
 
-/// The host's firewall, with the ports that an upgrade keeps open.
-struct HostRules {
-    /// Has all but the routed clients.
-    report: Report,
-    warnings: BTreeSet<(&'static str, String)>,
-}
-
 /// Runs until `drain` is signalled.
 ///
 /// # Errors
@@ -94,12 +87,7 @@ pub async fn run(
     let (send_rules, host_rules) = watch::channel(None);
     let (annotation, wanted) = watch::channel(Value::Null);
     let name = config.node_name.clone();
-    let reader = Reader {
-        network: Network::open()?,
-        kept,
-        informers: informers.clone(),
-        node: name.clone(),
-    };
+    let reader = Reader::new(Network::open()?, kept, informers.clone(), name.clone());
 
     let mut tasks = JoinSet::new();
     let api_servers = Subset::Named(ObjectKey::new("default", "kubernetes"));
@@ -159,6 +147,7 @@ impl State {
             links: format!("kn{}", self.config.instance),
             pod_cidrs: self.config.cluster_cidrs.clone(),
             service_cidrs: self.config.service_cidrs.clone(),
+            local_node_cidrs: self.config.local_node_cidrs.clone(),
             routed,
             firewall: report.firewall.clone(),
         };
@@ -207,71 +196,5 @@ impl State {
         self.annotation.send_if_modified(|current| {
             std::mem::replace(current, wanted) != *current && is_registered
         });
-    }
-}
-
-/// Follows the host's firewall.
-struct Reader {
-    network: Network,
-    kept: KeptPorts,
-    informers: Informers,
-    node: String,
-}
-
-impl Reader {
-    async fn follow(
-        mut self,
-        mut watch: InputRulesWatch,
-        send: watch::Sender<Option<Report>>,
-    ) -> Infallible {
-        let host = HostNetwork::current();
-        let mut reported = BTreeSet::new();
-
-        loop {
-            let HostRules { report, warnings } = match self.read().await {
-                Ok(rules) => rules,
-                Err(error) => {
-                    warn!(%error, "failed to read the host's firewall; will retry");
-                    tokio::time::sleep(RETRY).await;
-                    continue;
-                }
-            };
-
-            for (reason, message) in warnings.difference(&reported) {
-                host.warn(reason, message.clone());
-            }
-            reported = warnings;
-            send.send_if_modified(|current| current.replace(report) != *current);
-            watch.changed().await;
-        }
-    }
-
-    async fn read(&mut self) -> Result<HostRules, Box<dyn std::error::Error + Send + Sync>> {
-        let InputRules { firewall, ignored } =
-            tokio::task::spawn_blocking(InputRules::read).await??;
-        let kept = self.kept.update(&firewall, &self.informers, &self.node).await?;
-
-        let ignored = ignored.iter().map(|it| format!("published ports are not subject to {it}"));
-        let guesses = firewall.guesses().map(|it| format!("published ports are closed by {it}"));
-        let mut warnings =
-            BTreeSet::from_iter(ignored.chain(guesses).map(|it| ("HostFirewallUnreadable", it)));
-
-        let kept_ports = Vec::from_iter(kept.iter().map(ToString::to_string));
-        if !kept.is_empty() {
-            let message = format!(
-                "these published ports were in use before the upgrade, and stay open until a rule \
-                 of the host's firewall allows or denies them: {}",
-                kept_ports.join(", ")
-            );
-            warnings.insert(("PortsKeptOpen", message));
-        }
-
-        let mut report =
-            Report { firewall: firewall.with_open_ports(&kept), kept_ports, ..Report::default() };
-        if !report.firewall.is_open() {
-            report.uplink =
-                self.network.uplink_names(&[]).await?.into_iter().next().unwrap_or_default();
-        }
-        Ok(HostRules { report, warnings })
     }
 }

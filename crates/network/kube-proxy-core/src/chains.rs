@@ -19,7 +19,7 @@ use crate::sets::{Role, Set};
 use knarr_api_core::ip::{Cidr, Family};
 
 /// The packet mark that requests masquerading; the same bit as upstream's.
-const MASQUERADE: u32 = 0x4000;
+pub const MASQUERADE: u32 = 0x4000;
 /// The first endpoint number for traffic policy Local.
 pub(crate) const LOCAL_BASE: u32 = 1 << 16;
 const REJECT: &str = "refuse";

@@ -26,6 +26,7 @@ pub mod sets;
 mod sources;
 mod transit;
 
+pub use chains::MASQUERADE;
 pub use conntrack::{Flow, captured, stale};
 pub use endpoint_selection::NodeTopology;
 pub use health::{LocalEndpoints, ProxyHealth};

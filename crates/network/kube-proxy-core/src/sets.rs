@@ -41,6 +41,8 @@ pub enum Role {
     FarNodes,
     /// Addresses of nodes that may send to the tunnel.
     TunnelPeers,
+    /// Numbered lists of addresses.
+    Addresses,
     /// Numbered lists of address ranges.
     Networks,
     /// Numbered lists of port ranges.
@@ -133,7 +135,7 @@ pub struct SetSchema {
     pub shape: Shape,
 }
 
-const ROLES: [(Role, &str); 41] = [
+const ROLES: [(Role, &str); 42] = [
     (Role::ClusterIps, "cluster-ips"),
     (Role::NodeIps, "node-ips"),
     (Role::Services, "services"),
@@ -150,6 +152,7 @@ const ROLES: [(Role, &str); 41] = [
     (Role::TunnelPort, "tunnel-port"),
     (Role::FarNodes, "far-nodes"),
     (Role::TunnelPeers, "tunnel-peers"),
+    (Role::Addresses, "addresses"),
     (Role::Networks, "networks"),
     (Role::PortRanges, "port-ranges"),
     (Role::IsolatedIngress, "isolated-ingress"),
@@ -220,7 +223,9 @@ impl TableKind {
             Self::Services => *role < Role::HostPorts,
             Self::HostPorts => matches!(role, Role::HostPorts | Role::Hairpin),
             Self::Tunnels => matches!(role, Role::TunnelPort | Role::FarNodes | Role::TunnelPeers),
-            Self::Exposure => matches!(role, Role::NodeIps | Role::Networks | Role::PortRanges),
+            Self::Exposure => {
+                matches!(role, Role::NodeIps | Role::Addresses | Role::Networks | Role::PortRanges)
+            }
             Self::Policies => *role >= Role::IsolatedIngress,
             Self::Sources | Self::Transit => false,
         };
@@ -268,7 +273,7 @@ impl Set {
             Role::AllowedPorts => (&[Index, Protocol, Port], &[Index], Shape::Map),
             Role::AllowedPortRanges => (&[Index, Protocol, Port], &[Index], Shape::RangeMap),
             Role::AllowedOtherPorts => (&[Index], &[Index], Shape::Map),
-            Role::AllowedPods => (&[Index, address], &[], Shape::Set),
+            Role::AllowedPods | Role::Addresses => (&[Index, address], &[], Shape::Set),
             Role::AllowedBlocks | Role::Networks => (&[Index, address], &[], Shape::Ranges),
             Role::PortRanges => (&[Index, Protocol, Port], &[], Shape::Ranges),
             Role::AllowedEverybody => (&[Index], &[], Shape::Set),

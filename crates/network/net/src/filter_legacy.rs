@@ -31,6 +31,7 @@ const SIZE_AT: usize = 80;
 /// `struct ipt_get_entries` up to its entries: the name, and their size.
 const ENTRIES_AT: usize = 40;
 const NAME_LENGTH: usize = 32;
+const COUNTERS_LENGTH: usize = 16;
 
 /// Whether the namespace has the legacy `filter` table. Any other query would create it.
 pub(crate) fn exists(family: Family) -> bool {
@@ -51,16 +52,16 @@ fn get(socket: &Socket, family: Family, option: libc::c_int, buffer: &mut [u8]) 
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// A fingerprint that changes when a rule is added or removed, or the INPUT or FORWARD policy
-/// changes; empty without a table.
+/// The table's header, the INPUT policy, and the rules without their counters; empty without a
+/// table.
 fn fingerprint(family: Family) -> io::Result<Vec<u8>> {
     if !exists(family) {
         return Ok(Vec::new());
     }
 
-    // The verdict of a policy follows `struct ipt_entry` or `ip6t_entry`, and a target's header.
-    let (domain, verdict_at) =
-        if family == Family::V4 { (Domain::IPV4, 112 + 32) } else { (Domain::IPV6, 168 + 32) };
+    // The size of `struct ipt_entry` or `ip6t_entry`, and the place of its `next_offset`.
+    let (domain, entry_size, next_at) =
+        if family == Family::V4 { (Domain::IPV4, 112, 90) } else { (Domain::IPV6, 168, 142) };
     let socket = Socket::new(domain, Type::from(libc::SOCK_RAW), Some(libc::IPPROTO_RAW.into()))?;
     let mut info = vec![0; INFO_LENGTH];
     get(&socket, family, GET_INFO, &mut info)?;
@@ -72,14 +73,18 @@ fn fingerprint(family: Family) -> io::Result<Vec<u8>> {
     entries[NAME_LENGTH..NAME_LENGTH + 4].copy_from_slice(&info[SIZE_AT..]);
     get(&socket, family, GET_ENTRIES, &mut entries)?;
 
-    let hooks = [libc::NF_INET_LOCAL_IN as usize, libc::NF_INET_FORWARD as usize];
-    let verdict_offsets =
-        hooks.map(|hook| ENTRIES_AT + u32_at(UNDERFLOW_AT + 4 * hook) + verdict_at);
-    for offset in verdict_offsets {
-        if let Some(verdict) = entries.get(offset..offset + 4) {
-            info.extend_from_slice(verdict);
-        }
+    // An entry ends with its counters.
+    let mut at = ENTRIES_AT;
+    while let Some(entry) = entries.get_mut(at..at + entry_size) {
+        entry[entry_size - COUNTERS_LENGTH..].fill(0);
+        at += usize::from(u16::from_ne_bytes([entry[next_at], entry[next_at + 1]])).max(entry_size);
     }
+
+    // The verdict of a policy follows its entry and a target's header.
+    let policy =
+        ENTRIES_AT + u32_at(UNDERFLOW_AT + 4 * libc::NF_INET_LOCAL_IN as usize) + entry_size + 32;
+    info.extend_from_slice(entries.get(policy..policy + 4).unwrap_or_default());
+    info.extend(entries);
     Ok(info)
 }
 

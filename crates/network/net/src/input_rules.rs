@@ -26,12 +26,12 @@ const TABLE_FAMILIES: [(&str, u8, &[Family]); 3] =
     [("inet", INET, &Family::ALL), ("ip", 2, &[Family::V4]), ("ip6", 10, &[Family::V6])];
 
 /// The host's rules for incoming connections.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct InputRules {
-    /// A chain that cannot be read, and that blocks by default, blocks everything here.
-    pub firewall: Firewall,
-    /// The other chains that cannot be read, each with the cause. They are not in `firewall`.
-    pub ignored: Vec<String>,
+    /// The rules of each table as they were last read, by its family and name.
+    tables: BTreeMap<String, Vec<Ruleset>>,
+    /// Why tables could not be read the last time.
+    pub failures: Vec<String>,
 }
 
 /// A base chain on the input hook that has rules, or drops by default.
@@ -43,46 +43,49 @@ struct InputChain {
 impl InputRules {
     /// Reads them in the calling thread's network namespace. Blocks.
     ///
+    /// An unreadable chain that blocks by default blocks everything. Another keeps the rules that
+    /// it has in `self`, so that a failure opens no port.
+    ///
     /// # Errors
     /// If netlink fails.
-    pub fn read() -> Result<Self, NetError> {
-        let mut rulesets = Vec::new();
-        let mut ignored = Vec::new();
+    pub fn read(&self) -> Result<Self, NetError> {
+        let mut rules = Self::default();
+        let mut add = |table: String, listed: io::Result<_>, families: &[Family], closes: bool| {
+            let rulesets = listed.unwrap_or_else(|error| {
+                rules.failures.push(format!("table {table}: {error}"));
+                let closed = |it: &Family| {
+                    Ruleset::unreadable(*it, &format!("table {table}"), &error.to_string())
+                };
+                match closes {
+                    true => families.iter().map(closed).collect(),
+                    false => self.tables.get(&table).cloned().unwrap_or_default(),
+                }
+            });
+            rules.tables.insert(table, rulesets);
+        };
 
         for (kind, number, families) in TABLE_FAMILIES {
             let tables = input_chains(number).map_err(during("list the host's nftables chains"))?;
             for (table, chains) in tables {
-                let error = match list_table(kind, families, &table, &chains) {
-                    Ok(listed) => {
-                        rulesets.extend(listed);
-                        continue;
-                    }
-                    Err(error) => error.to_string(),
-                };
-
-                for chain in chains {
-                    let name = format!("{kind} {table} {}", chain.name);
-                    if chain.blocks_by_default {
-                        rulesets.extend(
-                            families.iter().map(|it| Ruleset::unreadable(*it, &name, &error)),
-                        );
-                    } else {
-                        ignored.push(format!("chain {name}: {error}"));
-                    }
-                }
+                let listed = list_table(kind, families, &table, &chains);
+                let closes = chains.iter().any(|chain| chain.blocks_by_default);
+                add(format!("{kind} {table}"), listed, families, closes);
             }
         }
 
         for family in Family::ALL.into_iter().filter(|it| filter_legacy::exists(*it)) {
-            match list_iptables(family, Variant::Legacy, filter_nft::TABLE) {
-                Ok(ruleset) => rulesets.push(ruleset),
-                Err(error) if filter_legacy::input_drops(family).unwrap_or(true) => {
-                    rulesets.push(Ruleset::unreadable(family, INPUT, &error.to_string()));
-                }
-                Err(error) => ignored.push(format!("chain {INPUT}: {error}")),
-            }
+            let listed =
+                list_iptables(family, Variant::Legacy, filter_nft::TABLE).map(|it| vec![it]);
+            let closes = listed.is_err() && filter_legacy::input_drops(family).unwrap_or(true);
+            let program = host_programs::iptables_name(family);
+            add(format!("filter of {program}-legacy"), listed, &[family], closes);
         }
-        Ok(Self { firewall: Firewall::new(&rulesets), ignored })
+        Ok(rules)
+    }
+
+    /// Their verdicts.
+    pub fn firewall(&self) -> Firewall {
+        Firewall::new(self.tables.values().flatten())
     }
 }
 

@@ -81,8 +81,9 @@ fn admitted_by_the_kernel() -> BTreeSet<(IpAddr, u16)> {
 /// Returns how many connections are admitted.
 #[track_caller]
 fn compare(rules: &str) -> usize {
-    let InputRules { firewall, ignored } = InputRules::read().unwrap();
-    assert!(ignored.is_empty() && firewall.guesses().next().is_none(), "{ignored:?}\n{rules}");
+    let read = InputRules::default().read().unwrap();
+    let (firewall, failures) = (read.firewall(), read.failures);
+    assert!(failures.is_empty() && firewall.guesses().next().is_none(), "{failures:?}\n{rules}");
 
     let is_admitted = |&(client, number): &(IpAddr, u16)| {
         let port = Port { number, protocol: Protocol::Udp };
@@ -166,6 +167,9 @@ fn sets_and_maps_of_nftables_match_the_kernel() {
         for rule in [
             "ip saddr @banned drop; udp dport 80 accept",
             "ip saddr != @banned accept",
+            "tcp flags & (fin | syn | rst | psh | ack | urg) == 0 drop; udp dport 80 accept",
+            "tcp flags & (fin | syn) < fin drop; ct state & established == 0 udp dport 81 accept",
+            "udp dport 80 meta ipsec missing drop; accept",
             "ip saddr . udp dport { 127.1.0.1 . 80, 127.2.0.1 . 90 } accept",
             "udp dport vmap { 80 : accept, 81 : drop, 82 : jump other }",
             "meta l4proto . th dport vmap @services",
@@ -194,5 +198,21 @@ fn sets_and_maps_of_nftables_match_the_kernel() {
             feed("nft", &["-f", "-"], &rules);
             assert!(compare(&rules) > 0, "{rule}");
         }
+    });
+}
+
+#[test]
+fn table_that_neither_program_lists_in_full_closes_the_ports() {
+    in_own_namespace(|| {
+        feed("iptables-nft-restore", &[], "*filter\n-A INPUT -j REJECT\nCOMMIT\n");
+        feed(
+            "nft",
+            &["-f", "-"],
+            "insert rule ip filter INPUT udp dport { 80, 81 } ct count 9 accept\n",
+        );
+
+        let read = InputRules::default().read().unwrap();
+        assert!(read.failures[0].contains("mixes"), "{:?}", read.failures);
+        assert!(!read.firewall().is_open());
     });
 }

@@ -260,7 +260,9 @@ impl PreparedNode {
         knarr_host_network::routes::prepare(&routes_config).await?;
         let routes =
             knarr_host_network::routes::run(routes_config, informers.clone(), shutdown.clone());
+        // A task, so that its rules wait neither for the runtime nor for the kubelet.
         let exposure = exposure::run(self.exposure_config(), informers.clone(), shutdown.clone());
+        let mut exposure = JoinSet::from_iter([exposure]);
 
         let runs_proxy = self.proxy_listeners.is_some();
         let reports = self.data_plane.proxy_reports();
@@ -280,7 +282,8 @@ impl PreparedNode {
         let kubelet = knarr_kubelet::run(config, cri, cgroups, informers.clone(), shutdown.clone());
 
         let routes = async { routes.await.map_err(Fatal::from) };
-        let exposure = async { exposure.await.map_err(Fatal::from) };
+        let exposure =
+            async { exposure.join_next().await.expect("it has a task")?.map_err(Fatal::from) };
         let kubelet = async { kubelet.await.map_err(Fatal::from) };
 
         let host_network = knarr_host_network::run(
@@ -312,6 +315,7 @@ impl PreparedNode {
             instance: self.config.instance.clone(),
             cluster_cidrs: self.cluster_cidrs.clone(),
             service_cidrs: self.service_cidrs.clone(),
+            local_node_cidrs: self.local_node_cidrs.clone(),
             routed_clients: self.pod_routing.map(|_| self.routed_clients.clone()),
             pod_routers: self.data_plane.pod_routers.subscribe(),
             kept_ports_file: migrations::kept_ports_file(&self.config.state_dir),

@@ -20,7 +20,7 @@ pub(super) fn warnings(place: &InstanceFlags) -> Result<Vec<String>, Fatal> {
         return Ok(Vec::new());
     }
 
-    let firewall = InputRules::read()?.firewall;
+    let firewall = InputRules::default().read()?.firewall();
     if firewall.is_open() {
         return Ok(Vec::new());
     }

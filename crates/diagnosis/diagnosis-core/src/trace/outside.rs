@@ -149,7 +149,8 @@ fn firewall_step(node: &Object<'_>, client: IpAddr, destination: IpAddr, port: P
     let connection = Connection { link: &report.uplink, source: Some(client), destination, port };
 
     if let Some(block) = report.firewall.block(&connection) {
-        let text = format!("on {}, port {port} is closed to {client}", node.id());
+        let text =
+            format!("on {}, port {port} of {} is closed to {client}", node.id(), report.uplink);
         return Step::end(LAYER, host_firewall::blocked(&text, &block, Some(client), port));
     }
     let text = match report.is_truncated {

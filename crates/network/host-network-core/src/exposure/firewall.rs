@@ -159,8 +159,8 @@ impl Filter {
             let entries = match flatten(ruleset, &link) {
                 Ok(entries) => entries,
                 Err(error) => {
-                    let cause = error.to_string();
-                    return Self::new(&Ruleset::unreadable(ruleset.family, &ruleset.base, &cause));
+                    let (chain, cause) = (format!("chain {}", ruleset.base), error.to_string());
+                    return Self::new(&Ruleset::unreadable(ruleset.family, &chain, &cause));
                 }
             };
 
@@ -201,8 +201,8 @@ pub struct Firewall(pub(super) Vec<Filter>);
 
 impl Firewall {
     /// Leaves out the rulesets that block nothing, such as Docker's.
-    pub fn new(rulesets: &[Ruleset]) -> Self {
-        let filters = rulesets.iter().map(Filter::new);
+    pub fn new<'a>(rulesets: impl IntoIterator<Item = &'a Ruleset>) -> Self {
+        let filters = rulesets.into_iter().map(Filter::new);
         Self(filters.filter(|filter| filter.entries().any(Entry::blocks)).collect())
     }
 
@@ -255,7 +255,7 @@ impl Display for Block<'_> {
             Tool::Iptables { .. } => "iptables".into(),
             Tool::Nftables { family, table } => format!("nftables table {family} {table}"),
             Tool::Unreadable => {
-                return write!(f, "chain {chain}, whose rules knarr cannot read: {rule}");
+                return write!(f, "{chain}, whose rules knarr cannot read: {rule}");
             }
         };
 
@@ -278,7 +278,19 @@ impl Block<'_> {
         let from = |words: &str| source.map(|it| format!(" {words} {it}")).unwrap_or_default();
         let base = shell_word(&self.filter.base);
 
+        let iptables = |suffix: String| {
+            let program = if is_ipv6 { "ip6tables" } else { "iptables" };
+            format!(
+                "{program}{suffix} -I {base}{} -p {protocol} --dport {number} -j ACCEPT",
+                from("-s")
+            )
+        };
+
         Some(match &self.filter.tool {
+            // Another program, such as fail2ban, has its chain before those of ufw.
+            Tool::Ufw if !self.entry.rule.is_empty() && !self.entry.chain.starts_with("ufw") => {
+                iptables(String::new())
+            }
             Tool::Ufw => {
                 // A rule for the same port alone is replaced. Any other has to be overtaken.
                 let only_port = Ranges::from_iter([(port.as_number(), port.as_number())]);
@@ -297,13 +309,9 @@ impl Block<'_> {
                 let command = format!("firewall-cmd {}", self.firewalld_change(source, port));
                 format!("{command} && {command} --permanent")
             }
-            Tool::Iptables { variant, table } => format!(
-                "ip{}tables-{} -t {} -I {base}{} -p {protocol} --dport {number} -j ACCEPT",
-                if is_ipv6 { "6" } else { "" },
-                shell_word(variant),
-                shell_word(table),
-                from("-s"),
-            ),
+            Tool::Iptables { variant, table } => {
+                iptables(format!("-{} -t {}", shell_word(variant), shell_word(table)))
+            }
             Tool::Nftables { family, table } => format!(
                 "nft insert rule {} {} {base}{} {protocol} dport {number} accept",
                 shell_word(family),
@@ -320,7 +328,12 @@ impl Block<'_> {
         let before_ports =
             chain.and_then(|it| it.strip_suffix("_pre").or(it.strip_suffix("_deny")));
         let zone = before_ports.or(chain.map(|it| it.strip_suffix("_post").unwrap_or(it)));
-        let zone = zone.map(|it| format!("--zone {} ", shell_word(it))).unwrap_or_default();
+        // From 2.0 on, a zone's last rule is in a shared chain, and names the zone's interface.
+        let link = self.entry.rule.strip_prefix("iifname \"").and_then(|it| it.split('"').next());
+        let of_link = |it| format!("$(firewall-cmd --get-zone-of-interface {})", shell_word(it));
+        let zone = zone.map(shell_word).or(link.map(of_link));
+        let zone = zone.map(|it| format!("--zone {it} ")).unwrap_or_default();
+
         if source.is_none() && before_ports.is_none() {
             return format!("{zone}--add-port {port}");
         }

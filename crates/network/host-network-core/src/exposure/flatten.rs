@@ -9,6 +9,8 @@ use super::ruleset::{Action, LinkPattern, Rule, Ruleset};
 
 /// The most entries of a list. Each conditional return repeats the rules after its jump.
 const MAX_ENTRIES: usize = 10_000;
+/// The length of a list up to which each entry names its own rule.
+const MAX_SEPARATE: usize = 500;
 /// The most rules that are visited for a list.
 const MAX_STEPS: usize = 1_000_000;
 /// The most nested calls of [`Walk::rules`]. nftables allows 16 nested jumps.
@@ -23,7 +25,7 @@ pub(super) struct TooLarge;
 struct Frame<'a> {
     chain: &'a str,
     rules: &'a [Rule],
-    /// Whether an unknown condition led here. Then only the rules that block count.
+    /// Whether an unknown condition led here. Then its rules can block, but not accept.
     is_assumed: bool,
     caller: Option<&'a Frame<'a>>,
 }
@@ -77,6 +79,27 @@ impl Walk<'_> {
         Ok(())
     }
 
+    /// In a long list, merges the rules that differ only in their clients. Strangers decide how
+    /// many bans a program such as fail2ban adds.
+    fn push(&mut self, entry: Entry) {
+        let is_long = self.entries.len() > MAX_SEPARATE;
+        let last = self.entries.last_mut().filter(|last| {
+            let [one, two] = [&**last, &entry].map(|it| {
+                (it.verdict, it.is_assumed, &it.chain, &it.region.ports, &it.region.destinations)
+            });
+            is_long && one == two
+        });
+
+        if let Some(last) = last
+            && let (Some(sources), Some(more)) = (&mut last.region.sources, &entry.region.sources)
+        {
+            *sources = sources.iter().chain(more.iter()).collect();
+            last.rule = "(one of many that differ in their source)".into();
+        } else {
+            self.entries.push(entry);
+        }
+    }
+
     /// Follows a region through the rules of one chain.
     fn rules(&mut self, frame: Frame<'_>, all: &Region, depth: usize) -> Result<Outcome, TooLarge> {
         for (index, rule) in frame.rules.iter().enumerate() {
@@ -91,16 +114,25 @@ impl Walk<'_> {
             let rest = Frame { rules: &frame.rules[index + 1..], ..frame };
 
             let outcome = match &rule.action {
-                Action::Decide(Verdict::Accept) | Action::Return if is_assumed => continue,
+                Action::Decide(Verdict::Accept) | Action::Return if rule.has_unknown_condition => {
+                    continue;
+                }
+                // If the unknown jump was not taken, the rules after it decide.
+                Action::Decide(Verdict::Accept) if is_assumed => {
+                    let mut callers = core::iter::successors(frame.caller, |it| it.caller);
+                    self.finish(callers.find(|it| !it.is_assumed), &region, depth + 1)?;
+                    Outcome::Decided
+                }
                 Action::Decide(verdict) => {
                     let entry =
                         Entry::new(region.clone(), *verdict, frame.chain, rule.text.clone());
-                    self.entries.push(Entry { is_assumed, ..entry });
+                    self.push(Entry { is_assumed, ..entry });
                     Outcome::Decided
                 }
                 Action::Return => Outcome::FallsThrough,
                 Action::Jump(chain) | Action::Goto(chain) => {
-                    let is_goto = matches!(rule.action, Action::Goto(_)) && !is_assumed;
+                    let is_goto =
+                        matches!(rule.action, Action::Goto(_)) && !rule.has_unknown_condition;
                     let caller = if is_goto { frame.caller } else { Some(&rest) };
                     let rules = rules_of(self.ruleset, chain);
 

@@ -15,7 +15,7 @@ use super::ruleset::{Action, CLIENT_PORT, Condition, LinkPattern, Rule, Ruleset,
 pub const INPUT: &str = "INPUT";
 
 /// The modules that match only unusual packets, or other protocols than those of Services.
-const NEVER: [&str; 19] = [
+const NEVER: [&str; 18] = [
     "ah",
     "dst",
     "esp",
@@ -28,7 +28,6 @@ const NEVER: [&str; 19] = [
     "ipv6header",
     "length",
     "physdev",
-    "policy",
     "rt",
     "socket",
     "string",
@@ -170,11 +169,12 @@ fn condition(flag: &Flag<'_>, family: Family, sets: IpSets) -> Option<Condition>
         ("--ctdir", [direction]) => has(direction, "ORIGINAL"),
         ("--dst-type", [list]) => has(list, "LOCAL"),
         ("--src-type", [list]) => has(list, "UNICAST"),
+        ("--pol", [policy]) => has(policy, "none"),
         ("--pkt-type", [name]) => has(name, "unicast"),
         ("--mark", [mark]) => constant(mark.split('/').next() == Some("0x0")),
         ("--tcp-flags", [mask, set]) => constant(SYN & tcp_flags(mask)? == tcp_flags(set)?),
         ("-f", []) => constant(false),
-        ("--comment" | "--limit-iface-in", _) => Condition::Constant(true),
+        ("--comment" | "--dir" | "--limit-iface-in", _) => Condition::Constant(true),
         _ => return None,
     })
 }

@@ -13,6 +13,7 @@ use serde::Deserialize;
 
 use super::firewall::{Block, Entry, Filter, Firewall, Port, Verdict};
 use super::ranges::{Ranges, Region};
+use super::ruleset::LinkPattern;
 
 /// A published port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,9 +107,18 @@ impl Filter {
 }
 
 impl Firewall {
-    /// Whether a rule is about this port in particular.
+    /// Whether an administrator has decided about this port in particular. A ban of some clients
+    /// is no such decision, nor are the rules that ufw or a hypervisor always has.
     pub fn names(&self, port: Port) -> bool {
-        self.0.iter().flat_map(Filter::entries).any(|entry| entry.names(port))
+        let decides = |filter: &Filter, entry: &Entry| {
+            let is_ban = entry.blocks() && !entry.region.has_most_sources(filter.family());
+            entry.names(port) && !is_ban && !entry.chain.contains("-skip-to-policy-")
+        };
+
+        self.0.iter().any(|filter| {
+            let links = filter.links.iter().filter(|(link, _)| !is_for_guests(link));
+            links.flat_map(|(_, entries)| entries).any(|entry| decides(filter, entry))
+        })
     }
 
     /// A rule that closes a port to most clients, on interfaces without rules of their own.
@@ -175,6 +185,12 @@ impl Firewall {
         }
         self
     }
+}
+
+/// The bridges on which libvirt, LXC, Incus and Podman accept DNS and DHCP.
+fn is_for_guests(link: &LinkPattern) -> bool {
+    let bridges = ["virbr", "lxcbr", "lxdbr", "incusbr", "podman"];
+    bridges.iter().any(|prefix| LinkPattern::Prefix((*prefix).into()).covers(link))
 }
 
 fn block<'a>(filter: &'a Filter, entries: &'a [Entry], port: Port) -> Option<Block<'a>> {

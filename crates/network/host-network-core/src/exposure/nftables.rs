@@ -67,13 +67,18 @@ struct Set {
 /// listing with `--handle`, which has the rules as an administrator knows them.
 ///
 /// # Errors
-/// If `json` is not such a listing.
+/// If `json` is not such a listing, or has extensions of `iptables`, whose verdicts it omits.
 pub fn parse(json: &str, text: &str) -> Result<Vec<Ruleset>, serde_json::Error> {
     let objects = serde_json::from_str::<Listing>(json)?.nftables;
     let table = objects.iter().find_map(|it| it.table.as_ref());
     let table = table.ok_or_else(|| serde::de::Error::missing_field("table"))?;
     if conditions::elements(&table.flags).iter().any(|flag| flag == "dormant") {
         return Ok(Vec::new());
+    }
+
+    let mut statements = objects.iter().filter_map(|it| it.rule.as_ref()).flat_map(|it| &it.expr);
+    if statements.any(|statement| statement.get("xt").is_some()) {
+        return Err(serde::de::Error::custom("the table mixes the rules of iptables and nft"));
     }
 
     let tool = match table.name.as_str() {

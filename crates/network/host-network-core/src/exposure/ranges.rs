@@ -57,6 +57,12 @@ impl Ranges {
         Self([(0, last_address(family))].into())
     }
 
+    /// The addresses below 224.0.0.0, or below `ff00::`.
+    pub(super) fn unicast_addresses(family: Family) -> Self {
+        let multicast = if family == Family::V4 { 0xe0 << 24 } else { 0xff << 120 };
+        Self([(0, multicast - 1)].into())
+    }
+
     /// Every port number, without a protocol.
     pub(super) fn all_ports() -> Self {
         Self([(0, u16::MAX.into())].into())

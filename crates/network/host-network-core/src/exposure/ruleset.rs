@@ -62,10 +62,16 @@ impl Condition {
     }
 
     pub(super) fn address(family: Family, side: Side, sense: Sense, ranges: &Ranges) -> Self {
-        let ranges = Some(select(&Ranges::all_addresses(family), sense, ranges));
         Self::Region(match side {
-            Side::Source => Region { sources: ranges, ..Region::default() },
-            Side::Destination => Region { destinations: ranges, ..Region::default() },
+            Side::Source => {
+                let sources = select(&Ranges::all_addresses(family), sense, ranges);
+                Region { sources: Some(sources), ..Region::default() }
+            }
+            // ufw accepts some ports for multicast, which is no decision about a published port.
+            Side::Destination => {
+                let destinations = select(&Ranges::unicast_addresses(family), sense, ranges);
+                Region { destinations: Some(destinations), ..Region::default() }
+            }
         })
     }
 
@@ -154,7 +160,7 @@ pub struct Ruleset {
 }
 
 impl Ruleset {
-    /// Stands for a base chain whose rules are unknown, and blocks everything.
+    /// Stands for the table or chain `base`, whose rules are unknown, and blocks everything.
     pub fn unreadable(family: Family, base: &str, cause: &str) -> Self {
         let rule = Rule::new([], Action::Decide(Verdict::Drop), cause);
         Self {

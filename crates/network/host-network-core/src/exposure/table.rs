@@ -13,7 +13,7 @@ use knarr_kube_proxy_core::nft::{
     Value, digit,
 };
 use knarr_kube_proxy_core::sets::{Role, Set};
-use knarr_kube_proxy_core::{CLUSTER_IP_CONNECTION, Delta, PUBLISHED_CONNECTION};
+use knarr_kube_proxy_core::{CLUSTER_IP_CONNECTION, Delta, MASQUERADE, PUBLISHED_CONNECTION};
 
 use super::firewall::{Entry, Filter, Firewall, Verdict};
 use super::ranges::{Ranges, cidr_range};
@@ -41,6 +41,8 @@ pub struct Exposure {
     pub pod_cidrs: Vec<Cidr>,
     /// The cluster's Service CIDRs.
     pub service_cidrs: Vec<Cidr>,
+    /// The ranges of the nodes that other machines reach only through this one.
+    pub local_node_cidrs: Vec<Cidr>,
     /// The rule for unpublished addresses.
     pub routed: Routed,
     /// The rules for published ports.
@@ -123,10 +125,18 @@ impl Builder<'_> {
         let to_pods = self.in_networks(Load::Address(self.family, Side::Destination), &pods);
         let to_services = self.in_networks(Load::OriginalDestination(self.family), &services);
 
+        let nodes = self.cidrs(&exposure.local_node_cidrs);
+        let to_nodes = self.in_networks(Load::Address(self.family, Side::Destination), &nodes);
+
         let rules = vec![
             vec![self.in_networks(source, &pods), pass.clone()],
             vec![Statement::Member(vec![source], Sense::Is, machines), pass],
-            vec![Statement::ConnectionMarked(CLUSTER_IP_CONNECTION), routed.clone()],
+            // Other programs set conntrack marks too, so that bit alone proves nothing.
+            vec![
+                Statement::Marked(MASQUERADE),
+                Statement::ConnectionMarked(CLUSTER_IP_CONNECTION),
+                routed.clone(),
+            ],
             vec![to_services, routed.clone()],
             vec![
                 Statement::Translated,
@@ -134,7 +144,9 @@ impl Builder<'_> {
                 published.clone(),
             ],
             // A host port, or a Service of another proxy.
-            vec![Statement::Translated, to_pods.clone(), published],
+            vec![Statement::Translated, to_pods.clone(), published.clone()],
+            // The machine's firewall is also that of its other nodes.
+            vec![Statement::ToLinks(format!("{}br", exposure.links)), to_nodes, published],
             vec![to_pods, routed],
         ];
         self.chain("outside", rules)
@@ -162,7 +174,7 @@ impl Builder<'_> {
     fn filter(&mut self, number: usize, filter: &Filter) -> String {
         let mut by_link = Vec::new();
         for (index, (link, entries)) in filter.links.iter().enumerate() {
-            let rules = entries.iter().map(|entry| self.entry(entry)).collect();
+            let rules = entries.iter().flat_map(|entry| self.entry(entry)).collect();
             let enter = goto(self.chain(&format!("filter{number}-links{index}"), rules));
 
             by_link.push(match link {
@@ -176,26 +188,37 @@ impl Builder<'_> {
         self.chain(&format!("filter{number}"), by_link)
     }
 
-    fn entry(&mut self, Entry { region, verdict, .. }: &Entry) -> Rule {
+    /// The kernel's time to load ranges grows with the square of their number. So single clients,
+    /// of which a list of bans consists, get a rule with a hash set.
+    fn entry(&mut self, Entry { region, verdict, .. }: &Entry) -> Vec<Rule> {
         let source = Load::Address(self.family, Side::Source);
         let destination = Load::OriginalDestination(self.family);
 
-        let mut rule = Vec::new();
-        rule.extend(region.ports.as_ref().map(|it| self.in_ports(it)));
-        rule.extend(region.sources.as_ref().map(|it| self.in_networks(source, it)));
-        rule.extend(region.destinations.as_ref().map(|it| self.in_networks(destination, it)));
-        rule.push(match verdict {
+        let mut common = Vec::from_iter(region.ports.as_ref().map(|it| self.in_ports(it)));
+        common.extend(region.destinations.as_ref().map(|it| self.in_networks(destination, it)));
+        let verdict = match verdict {
             Verdict::Accept => Statement::Go(nft::Verdict::Return),
             Verdict::Drop => Statement::Go(nft::Verdict::Drop),
             Verdict::Reject => goto(REFUSE.into()),
-        });
-        rule
+        };
+        let Some(sources) = &region.sources else { return vec![[common, vec![verdict]].concat()] };
+
+        let singles = Ranges::from_iter(sources.iter().filter(|(first, last)| first == last));
+        let lists = [(Role::Networks, sources.without(&singles)), (Role::Addresses, singles)];
+        let rule = |(role, list): &(Role, Ranges)| {
+            [common.clone(), vec![self.in_addresses(*role, source, list), verdict.clone()]].concat()
+        };
+        lists.iter().filter(|(_, list)| !list.is_empty()).map(rule).collect()
     }
 
     fn in_networks(&mut self, address: Load, ranges: &Ranges) -> Statement {
+        self.in_addresses(Role::Networks, address, ranges)
+    }
+
+    fn in_addresses(&mut self, role: Role, address: Load, ranges: &Ranges) -> Statement {
         let family = self.family;
         let append = |key: Bytes, number| key.address(&ip::address(family, number));
-        self.member(Role::Networks, &[address], ranges, append)
+        self.member(role, &[address], ranges, append)
     }
 
     fn in_ports(&mut self, ranges: &Ranges) -> Statement {
@@ -221,7 +244,11 @@ impl Builder<'_> {
         if number == next {
             let list = Bytes::default().index(number);
             let element = |(first, last)| -> Element {
-                (ElementKey { set, key: append(list, first) }, Value::Until(append(list, last)))
+                let value = match role {
+                    Role::Addresses => Value::Member,
+                    _ => Value::Until(append(list, last)),
+                };
+                (ElementKey { set, key: append(list, first) }, value)
             };
             self.table.add.extend(ranges.iter().map(element));
         }

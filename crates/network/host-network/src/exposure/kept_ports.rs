@@ -3,16 +3,21 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use knarr_api_core::Resource;
 use knarr_host_network_core::exposure::{Firewall, Port, PortInUse, pod_ports, service_ports};
 use knarr_informer::{Informers, Scope};
 use knarr_kube_proxy_core::Services;
+use knarr_net::HostNetwork;
 use knarr_os::files::{Durability, replace_file};
 use knarr_reconcile_core::Change;
 use tokio::sync::mpsc;
 
 const PODS: Resource = Resource::new("v1", "pods");
+/// By default, kept ports are compared with those in use every ten minutes.
+const RESYNCS_PER_CHECK: u32 = 20;
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The file's content until the node has listed its ports.
 const IN_USE: &str = "in-use\n";
 
@@ -28,6 +33,8 @@ pub(super) struct KeptPorts {
     file: PathBuf,
     /// `None` for [`IN_USE`].
     ports: Option<BTreeSet<Port>>,
+    /// Those that nothing used at the last check, and its time.
+    unused: (BTreeSet<Port>, Instant),
 }
 
 impl KeptPorts {
@@ -42,7 +49,11 @@ impl KeptPorts {
                 .ok_or_else(|| io::Error::other(format!("{word:?} is not a port such as 80/tcp")))
         };
         let ports = (text != IN_USE).then(|| text.split_whitespace().map(parse).collect());
-        Ok(Self { file: file.into(), ports: ports.transpose()? })
+        Ok(Self {
+            file: file.into(),
+            ports: ports.transpose()?,
+            unused: (BTreeSet::new(), Instant::now()),
+        })
     }
 
     /// The ports to keep open. One that a rule has named is forgotten, so that it is closed when
@@ -53,17 +64,12 @@ impl KeptPorts {
         informers: &Informers,
         node: &str,
     ) -> io::Result<BTreeSet<Port>> {
-        let ports: BTreeSet<Port> = match &self.ports {
+        let mut ports: BTreeSet<Port> = match &self.ports {
             Some(ports) => ports.iter().copied().filter(|port| !firewall.names(*port)).collect(),
             None if firewall.is_open() => BTreeSet::new(),
-            None => {
-                let pods = Scope::with_field(PODS, "spec.nodeName", node);
-                let services =
-                    list(informers, Scope::all(Services::SERVICES), service_ports).await?;
-                firewall
-                    .ports_to_keep(&[services, list(informers, pods, pod_ports).await?].concat())
-            }
+            None => firewall.ports_to_keep(&ports_in_use(informers, node).await?),
         };
+        self.forget_unused(&mut ports, informers, node).await?;
 
         if self.ports.as_ref() != Some(&ports) {
             self.store(&ports).map_err(|error| {
@@ -72,6 +78,30 @@ impl KeptPorts {
             self.ports = Some(ports.clone());
         }
         Ok(ports)
+    }
+
+    /// A later Service must not inherit a port. One check is not enough, because a Pod or a Service
+    /// may just be replaced.
+    async fn forget_unused(
+        &mut self,
+        ports: &mut BTreeSet<Port>,
+        informers: &Informers,
+        node: &str,
+    ) -> io::Result<()> {
+        let period = RESYNCS_PER_CHECK * HostNetwork::current().resync_period();
+        if ports.is_empty() || self.unused.1.elapsed() < period {
+            return Ok(());
+        }
+
+        // The firewall's changes must not wait for an API server.
+        self.unused.1 = Instant::now();
+        let listed = tokio::time::timeout(LIST_TIMEOUT, ports_in_use(informers, node)).await;
+        let Ok(in_use) = listed else { return Ok(()) };
+
+        let unused = &*ports - &in_use?.iter().map(|it| it.port).collect();
+        *ports = &*ports - &(&unused & &self.unused.0);
+        self.unused.0 = unused;
+        Ok(())
     }
 
     fn store(&self, ports: &BTreeSet<Port>) -> io::Result<()> {
@@ -84,6 +114,12 @@ impl KeptPorts {
             result => result,
         }
     }
+}
+
+async fn ports_in_use(informers: &Informers, node: &str) -> io::Result<Vec<PortInUse>> {
+    let services = list(informers, Scope::all(Services::SERVICES), service_ports).await?;
+    let pods = list(informers, Scope::with_field(PODS, "spec.nodeName", node), pod_ports).await?;
+    Ok([services, pods].concat())
 }
 
 /// The published ports of a scope's objects, once an API server has listed them.

@@ -60,6 +60,31 @@ fn tcp_flags(value: &Value) -> Option<u64> {
     }
 }
 
+/// The value of `tcp flags` or `tcp flags & MASK` in a first packet; `None` for other keys.
+fn flags_of_syn(key: &Value) -> Option<u64> {
+    match key.get("&") {
+        Some(operands) => Some(flags_of_syn(operands.get(0)?)? & tcp_flags(operands.get(1)?)?),
+        None => key.get("payload").filter(|it| text(it, "field") == "flags").map(|_| SYN),
+    }
+}
+
+/// `members` are those of `right` if it is a set. A list is the union of its flags.
+fn compare_flags(flags: u64, operator: &str, right: &Value, members: &[Value]) -> Option<bool> {
+    let Some(other) = tcp_flags(right) else {
+        let is_member = members.iter().any(|it| tcp_flags(bare(it)) == Some(flags));
+        return Some(is_member != (operator == "!="));
+    };
+    Some(match operator {
+        "in" => flags & other != 0,
+        "!" => flags & other == 0,
+        "==" => flags == other,
+        "!=" => flags != other,
+        "<" => flags < other,
+        ">" => flags > other,
+        _ => return None,
+    })
+}
+
 /// Whether a statement, or one that it holds, matches only above a limit.
 fn is_over_limit(statement: &Value) -> bool {
     match statement {
@@ -90,7 +115,6 @@ impl Scope<'_> {
         let only = |condition| vec![vec![condition]];
         let comparison = match tagged(statement) {
             Some(("match", comparison)) => comparison,
-            Some(("xt", _)) => return only(Condition::Unknown),
             // A client is taken to be within each limit.
             _ => return only(Condition::Constant(!is_over_limit(statement))),
         };
@@ -99,21 +123,20 @@ impl Scope<'_> {
         };
 
         let members = self.members(right);
-        match text(comparison, "op") {
+        let operator = text(comparison, "op");
+        if let Some(flags) = flags_of_syn(left) {
+            let holds = compare_flags(flags, operator, right, members).map(Condition::Constant);
+            let is_tcp = Condition::protocol(Sense::Is, &["tcp"]);
+            return vec![vec![is_tcp, holds.unwrap_or(Condition::Unknown)]];
+        }
+
+        match operator {
             "==" if left.get("concat").is_some() => {
                 members.chunks(1).map(|element| self.equals(left, Sense::Is, element)).collect()
             }
-            // Tests whether any of these flags is set.
-            "in" if left.pointer("/payload/field").is_some_and(|it| it == "flags") => {
-                let has_syn = tcp_flags(right).map(|flags| Condition::Constant(flags & SYN != 0));
-                vec![vec![
-                    Condition::protocol(Sense::Is, &["tcp"]),
-                    has_syn.unwrap_or(Condition::Unknown),
-                ]]
-            }
             "==" | "in" => vec![self.equals(left, Sense::Is, members)],
-            "!=" => vec![self.equals(left, Sense::IsNot, members)],
-            operator => {
+            "!=" | "!" => vec![self.equals(left, Sense::IsNot, members)],
+            _ => {
                 let Some(bound) = right.as_u64() else { return only(Condition::Unknown) };
                 let (sense, last) = match operator {
                     "<" => (Sense::Is, bound.saturating_sub(1)),
@@ -128,8 +151,8 @@ impl Scope<'_> {
     }
 
     /// The conditions under which `key` has one of these values, or none of them.
-    pub(super) fn equals(&self, key: &Value, sense: Sense, values: &[Value]) -> Vec<Condition> {
-        let values = Vec::from_iter(values.iter().map(bare));
+    pub(super) fn equals(&self, key: &Value, sense: Sense, members: &[Value]) -> Vec<Condition> {
+        let values = Vec::from_iter(members.iter().map(bare));
         let conditions = match (tagged(key), &values[..]) {
             (Some(("concat", keys)), [value]) if sense == Sense::Is => {
                 let parts = elements(value.get("concat").unwrap_or(value)).chunks(1);
@@ -137,7 +160,7 @@ impl Scope<'_> {
                 Some(pairs.flat_map(|(key, part)| self.equals(key, sense, part)).collect())
             }
             (Some(("payload", field)), _) => self.header(field, sense, &values),
-            (Some(("&", operands)), _) => self.masked(elements(operands), sense, &values),
+            (Some(("&", operands)), _) => self.masked(elements(operands), sense, members),
             (Some((kind, source)), _) => {
                 self.metadata(kind, source, sense, &values).map(|it| vec![it])
             }
@@ -146,23 +169,9 @@ impl Scope<'_> {
         conditions.unwrap_or_else(|| vec![Condition::Unknown])
     }
 
-    /// `KEY & MASK`. The mask matters only for TCP flags, since marks are taken to be zero.
-    fn masked(
-        &self,
-        operands: &[Value],
-        sense: Sense,
-        values: &[&Value],
-    ) -> Option<Vec<Condition>> {
-        let [key, mask] = operands else { return None };
-        if let Some(field) = key.get("payload").filter(|it| text(it, "field") == "flags") {
-            let flags = SYN & tcp_flags(mask)?;
-            let is_equal = values.iter().any(|it| tcp_flags(it) == Some(flags));
-            let protocol = Condition::protocol(Sense::Is, &[text(field, "protocol")]);
-            return Some(vec![protocol, Condition::constant(is_equal, sense)]);
-        }
-
-        let values = Vec::from_iter(values.iter().copied().cloned());
-        let conditions = self.equals(key, sense, &values);
+    /// `KEY & MASK`. The mask does not matter for a mark, which is taken to be zero.
+    fn masked(&self, operands: &[Value], sense: Sense, values: &[Value]) -> Option<Vec<Condition>> {
+        let conditions = self.equals(operands.first()?, sense, values);
         let is_constant = conditions.iter().all(|it| matches!(it, Condition::Constant(_)));
         is_constant.then_some(conditions)
     }
@@ -233,7 +242,8 @@ impl Scope<'_> {
             ("fib", "type") => is(&[if is_source { "unicast" } else { "local" }]),
             // The route back to the client exists.
             ("fib", "oif" | "oifname" | "check") => is(&["true"]),
-            ("ct", "helper") | ("meta", "ipsec" | "length") => Condition::Constant(false),
+            ("meta", "ipsec") => is(&["false"]),
+            ("ct", "helper") | ("meta", "length") => Condition::Constant(false),
             ("exthdr" | "ip option" | "tcp option" | "ipsec" | "socket", _) => {
                 Condition::Constant(false)
             }
