@@ -185,8 +185,8 @@ pub fn resolve(flags: &mut UpFlags, network: Option<&NodeNetwork>) -> Result<(),
             let port = mapping.host_port;
             if mapping.address.is_some_and(|it| !it.is_unspecified()) {
                 return Err(Fatal(format!(
-                    "--publish cannot limit port {port} to {}, because the gateway serves it on all \
-                     addresses: use --name, another host port, or the host's firewall",
+                    "--publish cannot limit port {port} to {}, because the gateway serves it on \
+                     all addresses: use --name, another host port, or the host's firewall",
                     mapping.on_host()
                 )));
             }
