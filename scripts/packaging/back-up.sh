@@ -6,7 +6,7 @@ back_up() { # BINARY
     [ -x "$1" ] && [ -z "${INSTALL_KNARR_NO_BACKUP:-}" ] || return 0
     for data in /var/lib/knarr /var/lib/knarr-*; do
         # A witness has no state of its own, and a disposable cluster needs no backup.
-        [ -d "$data/store" ] && [ -e "$data/last-start.json" ] || continue
+        if [ ! -d "$data/store" ] || [ ! -e "$data/last-start.json" ]; then continue; fi
         if grep -qs '"isDisposable": true' "$data/flags.json"; then continue; fi
 
         partial=$data/backups/before-upgrade.partial
