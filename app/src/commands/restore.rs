@@ -21,7 +21,6 @@ use knarr_backup::warnings::Warnings;
 use knarr_backup::{history, original, volumes};
 use knarr_components::recovery;
 use knarr_config::backup::{DecryptFlags, S3Flags};
-use knarr_config::remembered;
 use knarr_import::new_store::{self, NewStoreFlags};
 use knarr_membership::socket::{Request, ask};
 use knarr_os::paths::NodePaths;
@@ -537,7 +536,7 @@ fn node_names(past: &Past) -> Result<Vec<String>, Fatal> {
 /// The files that a restore would overwrite. Fails unless an interrupted restore left them.
 fn leftovers_of_interrupted_restore(data: &Path) -> Result<Vec<PathBuf>, Fatal> {
     let paths = KEPT.iter().map(|name| data.join(name));
-    let mut existing: Vec<_> = paths.filter(|path| path.exists()).collect();
+    let existing: Vec<_> = paths.filter(|path| path.exists()).collect();
 
     let is_repeat = recovery::interrupted(data)?.is_some_and(|command| command == COMMAND);
     if !is_repeat && let Some(path) = existing.first() {
@@ -548,7 +547,6 @@ fn leftovers_of_interrupted_restore(data: &Path) -> Result<Vec<PathBuf>, Fatal> 
         )));
     }
 
-    existing.extend(Some(data.join(remembered::FILE)).filter(|file| is_repeat && file.exists()));
     Ok(existing)
 }
 

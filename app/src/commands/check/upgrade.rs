@@ -5,6 +5,7 @@ mod claims;
 mod field_managers;
 mod firewall;
 mod objects;
+mod published;
 mod transit;
 
 use std::path::{Path, PathBuf};
@@ -105,6 +106,9 @@ fn check_new_defaults(place: &InstanceFlags, state_dirs: &[&PathBuf]) -> Result<
         is_older |= state_format::read(dir)? < defaults::FORMAT;
     }
 
+    if is_older {
+        published::check(place)?;
+    }
     for (subject, check) in NEW_DEFAULTS.iter().filter(|_| is_older) {
         let unchecked = |error| vec![format!("{subject} was not checked: {error}")];
         for warning in check(place).unwrap_or_else(unchecked) {

@@ -8,6 +8,7 @@ use knarr_components::node_shutdown::{self, StopRequest};
 use knarr_config::instance::InstanceFlags;
 use knarr_data_plane_core::lifetime::unit_of;
 use knarr_local_cluster::instance::{nodes, pid_dirs};
+use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
 use knarr_process::pid_file;
 use knarr_upgrade::systemd;
@@ -24,6 +25,17 @@ pub(crate) async fn stop(place: &InstanceFlags, pods: Pods) -> Result<bool, Fata
     let units = find(place).await?;
     if units.is_empty() {
         return Ok(false);
+    }
+
+    // With only --data-dir, the node is the default one, and may be another cluster's.
+    let state = NodePaths::new(&place.root_dir).state;
+    let resolved = |dir: &Path| fs::canonicalize(dir).ok();
+    if resolved(&place.data_dir) != resolved(&state) && pid_file::running(&state).is_some() {
+        return Err(Fatal(format!(
+            "another cluster runs in {}, so nothing was stopped: name this cluster's --root-dir, \
+             or an empty directory if it has no node",
+            state.display()
+        )));
     }
 
     // If a request fails, as on a full disk, the Pods stop after their kubelet.

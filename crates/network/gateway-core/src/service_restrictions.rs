@@ -15,6 +15,21 @@ use crate::objects::Metadata;
 
 const PREFIXES: [&str; 4] =
     ["haproxy.org/", "haproxy.com/", "haproxy-ingress.github.io/", "konghq.com/"];
+/// These only describe the connection to the backend.
+const HARMLESS: [&str; 12] = [
+    "check",
+    "check-http",
+    "check-interval",
+    "cookie-persistence",
+    "forwarded-for",
+    "host-header",
+    "pod-maxconn",
+    "protocol",
+    "scale-server-slots",
+    "server-proto",
+    "server-ssl",
+    "upstream-policy",
+];
 
 #[derive(Deserialize)]
 pub(crate) struct RawService {
@@ -29,7 +44,8 @@ impl ServiceRestrictions {
     pub(crate) fn new(service: RawService) -> Self {
         let mut annotations = service.metadata.annotations;
         annotations.retain(|key, value| {
-            PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+            let name = PREFIXES.iter().find_map(|prefix| key.strip_prefix(prefix));
+            name.is_some_and(|name| !HARMLESS.contains(&name))
                 && Review::new([(key.as_str(), value.as_str())]).may_restrict
         });
         Self(annotations.into_keys().collect())
@@ -45,5 +61,18 @@ impl ServiceRestrictions {
             "knarr does not enforce {key} on the Service {service}, which may restrict access: \
              move it to the Ingress, or list it in the Ingress's annotation {IGNORE}"
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_of_the_backend_connection_restrict_nothing() {
+        let service = r#"{"metadata": {"name": "a", "annotations": {"haproxy.org/check": "true",
+            "konghq.com/protocol": "http", "konghq.com/plugins": "key-auth"}}}"#;
+        let found = ServiceRestrictions::new(serde_json::from_str(service).unwrap());
+        assert_eq!(found.0, ["konghq.com/plugins"]);
     }
 }

@@ -20,6 +20,11 @@ pub struct Published {
 }
 
 impl Published {
+    /// Whether it names an address other than the wildcard.
+    pub fn has_one_address(&self) -> bool {
+        self.address.is_some_and(|it| !it.is_unspecified())
+    }
+
     /// Parses `[IP:]PORT:SERVICE-PORT[@NODE]`.
     pub fn parse(text: &str) -> Result<Self, String> {
         Self::parts(text).ok_or_else(|| {

@@ -71,6 +71,9 @@ pub struct Remembered {
     /// From the last start by a systemd unit, for starts by hand. The unit's next start replaces
     /// them.
     pub(crate) from_unit: Flags,
+    /// Whether the `config` in `flags` is from a backup. Then a unit uses it too.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_restored_config: bool,
 }
 
 impl Remembered {
@@ -82,7 +85,8 @@ impl Remembered {
     /// The state of a restored cluster. A unit's flags count as given by hand, since this machine's
     /// unit may lack them.
     pub fn restored(flags: Flags) -> Self {
-        Self { is_plain: true, flags, ..Self::default() }
+        let has_restored_config = flags.contains_key("config");
+        Self { is_plain: true, has_restored_config, flags, ..Self::default() }
     }
 
     /// That of the agent in a root directory, which has none before its first start.

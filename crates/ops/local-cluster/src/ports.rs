@@ -43,6 +43,13 @@ impl GatewayPorts {
         (!is_disabled && (ports.http, ports.https) != (0, 0)).then_some(ports)
     }
 
+    /// Whether a mapping is that of one of the gateway's own ports, such as `80:80`.
+    pub fn serves(self, mapping: &Published) -> bool {
+        let Self { http, https } = self;
+        [(http, 80), (http, http), (https, 443), (https, https)]
+            .contains(&(mapping.host_port, mapping.port))
+    }
+
     pub fn recorded(data_dir: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(data_dir.join(RECORD)).ok()?).ok()
     }
@@ -173,20 +180,15 @@ pub fn reserve_gateway_ports(flags: &mut UpFlags, data_plane: &DataPlane) {
 /// `80:80`: the gateway serves it on all of the host's addresses, and could not bind it otherwise.
 /// So it refuses one that asks for fewer addresses.
 pub fn resolve(flags: &mut UpFlags, network: Option<&NodeNetwork>) -> Result<(), Fatal> {
-    if let Some(GatewayPorts { http, https }) = GatewayPorts::of(flags)
-        && !selection::is_rootless()
-    {
-        let gateway_mappings = [(http, 80), (http, http), (https, 443), (https, https)];
-        let dropped = flags
-            .node
-            .publish
-            .extract_if(.., |it| gateway_mappings.contains(&(it.host_port, it.port)));
+    if let Some(gateway) = GatewayPorts::of(flags).filter(|_| !selection::is_rootless()) {
+        let dropped = flags.node.publish.extract_if(.., |it| gateway.serves(it));
         for mapping in dropped {
             let port = mapping.host_port;
-            if mapping.address.is_some_and(|it| !it.is_unspecified()) {
+            if mapping.has_one_address() {
                 return Err(Fatal(format!(
                     "--publish cannot limit port {port} to {}, because the gateway serves it on \
-                     all addresses: use --name, another host port, or the host's firewall",
+                     all addresses: use --name, another host port, or the host's firewall. \
+                     `--forget publish` drops a remembered mapping",
                     mapping.on_host()
                 )));
             }

@@ -132,8 +132,8 @@ pub(crate) fn runtime_spec(spec: &ContainerSpec) -> Value {
 fn mount(mount: &MountSpec) -> Value {
     let (kind, source): (&str, String) = match &mount.kind {
         MountKind::Fs { fs_type, .. } => (fs_type.as_str(), fs_type.clone()),
-        MountKind::Bind { source, sub_path, .. } if sub_path.is_empty() => ("bind", source.clone()),
-        MountKind::Bind { source, sub_path, .. } => ("bind", format!("{source}/{sub_path}")),
+        // Never the sub-path, which a container can replace with a symbolic link.
+        MountKind::Bind { source, .. } => ("bind", source.clone()),
         MountKind::Cgroup => ("cgroup", "cgroup".into()),
         MountKind::Image { .. } | MountKind::Volume => ("bind", String::new()),
     };

@@ -77,6 +77,10 @@ impl<'a> Invocation<'a> {
             // The hook may have left its group, which its children are in.
             let _ = sys::kill(-child.id().cast_signed(), libc::SIGKILL);
             child.kill()?;
+            // A process in uninterruptible sleep outlives SIGKILL.
+            if matches!(ends_within(&child, Duration::from_secs(5)), Ok(false)) {
+                return Err(io::Error::other("timed out, and did not exit after SIGKILL"));
+            }
         }
         let status = child.wait()?;
 

@@ -6,9 +6,11 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 
 use knarr_sandbox_core::hook::{Hook, Stage, State};
+use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -24,7 +26,10 @@ struct Pending {
 
 /// Holds back a container's `poststop` hooks until the returned file is closed.
 pub(crate) fn lock(dir: &ContainerDir) -> io::Result<File> {
-    let file = File::open(&dir.0)?;
+    lock_file(File::open(&dir.0)?)
+}
+
+fn lock_file(file: File) -> io::Result<File> {
     loop {
         match file.lock() {
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -64,14 +69,26 @@ pub(crate) fn finish(dir: &ContainerDir) {
 }
 
 fn run_pending(dir: &ContainerDir) -> io::Result<()> {
-    let _lock = lock(dir)?;
+    // Root may be removing the state of a user's rootless cluster. That user can swap paths and
+    // hold locks, so the owners of the open files are checked first.
+    let owned = |fd: OwnedFd| {
+        let file = File::from(fd);
+        match file.metadata()?.uid() == rustix::process::geteuid().as_raw() {
+            true => Ok(file),
+            false => Err(io::Error::other("they belong to another user")),
+        }
+    };
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let path = dir.poststop();
-    // Root may be removing the state of a user's rootless cluster.
-    if fs::symlink_metadata(&path)?.uid() != rustix::process::geteuid().as_raw() {
-        return Err(io::Error::other("they belong to another user"));
-    }
 
-    let Pending { hooks, state } = state::read(&path)?;
+    let bundle = match owned(rustix::fs::open(&dir.0, flags | OFlags::DIRECTORY, Mode::empty())?) {
+        Ok(bundle) => lock_file(bundle)?,
+        Err(error) => return fs::symlink_metadata(&path).and(Err(error)),
+    };
+    let name = path.file_name().expect("it is a file of the directory");
+    let file = owned(rustix::fs::openat(&bundle, name, flags, Mode::empty())?)?;
+
+    let Pending { hooks, state } = serde_json::from_reader(io::BufReader::new(file))?;
     for hook in &hooks {
         if let Err(error) = Invocation::on_node(&state).run(hook) {
             warn!(container = state.id, error, "a poststop hook failed");

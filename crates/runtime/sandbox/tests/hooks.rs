@@ -165,9 +165,10 @@ fn as_specified(mut log: Vec<String>) -> Vec<String> {
         *line = line.replace("status=created", "status=running");
     }
 
-    // In 1.1, the container's environment leaks into this stage.
+    // In 1.1, the container's environment leaks into this stage. The specification leaves its
+    // working directory open, and runc's is in the untrusted image.
     for line in log.iter_mut().filter(|line| line.starts_with("createContainer ")) {
-        *line = line.replace("mark=container", "mark=");
+        *line = line.replace("mark=container", "mark=").replace("cwd=BUNDLE/rootfs", "cwd=BUNDLE");
     }
     log
 }

@@ -84,7 +84,7 @@ impl Start {
         // If `--config` names a cluster file, the remembered configuration file still applies.
         effective_flags.retain(|name, _| is_unset(name) || (name == "config" && file.is_some()));
         // A file that was tried by hand must not replace the machine's.
-        effective_flags.retain(|name, _| !(is_unit && name == "config"));
+        effective_flags.retain(|name, _| !is_unit || name != "config" || state.has_restored_config);
         // `knarr server` leaves the flags of the node to the next `knarr up`.
         let up = line.root.find_subcommand("up");
         effective_flags
@@ -213,6 +213,7 @@ fn record(
     is_unit: bool,
     hints: &mut Vec<String>,
 ) {
+    state.has_restored_config &= !given.contains_key("config");
     if is_unit {
         state.flags.retain(|name, _| !given.contains_key(name));
         state.from_unit = given;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use knarr_cri_core::NamespaceMode;
 use knarr_sandbox_core::hook;
 use knarr_sandbox_core::spec::{ContainerSpec, Process, Stdio};
+use rustix::event::epoll;
 use rustix::pipe::{PipeFlags, pipe_with};
 
 use self::node_hooks::NodeHooks;
@@ -268,6 +269,8 @@ impl Shim {
         let Some(container) = self.containers.get_mut(id) else { return };
         let Some(output) = &mut container.outputs[stream] else { return };
         if output.pump(&mut container.log) == StreamState::Ended {
+            // A child that waits for hooks has a copy, which would keep reporting EOF.
+            let _ = epoll::delete(&self.epoll, output.fd());
             container.outputs[stream] = None;
             self.sources.remove(&source);
         }
@@ -307,6 +310,14 @@ impl Shim {
     }
 
     fn end_setup(&mut self, source: u64, starting: &Starting) {
+        let setup = match starting {
+            Starting::Container(id) => self.containers.get(id).and_then(|it| it.setup.as_ref()),
+            Starting::Exec(id) => self.execs.get(id).and_then(|it| it.setup.as_ref()),
+        };
+        if let Some(setup) = setup {
+            let _ = epoll::delete(&self.epoll, &setup.socket);
+        }
+
         self.sources.remove(&source);
         match starting {
             Starting::Container(id) => self.container_started(id),
@@ -548,6 +559,7 @@ impl Shim {
                 | Source::Tap { container, .. } if container == id)
         });
         for output in container.outputs.iter_mut().filter_map(Option::take) {
+            let _ = epoll::delete(&self.epoll, output.fd());
             output.drain(&mut container.log);
         }
 

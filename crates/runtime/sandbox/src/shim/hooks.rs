@@ -49,7 +49,8 @@ impl Bundle<'_> {
         }
 
         let state = self.state();
-        let invocation = Invocation { state: &state, cwd: Some(&root), default_env: None };
+        // Not in the image, as with runc: an interpreter would load the image's modules as root.
+        let invocation = Invocation { state: &state, cwd: Some(&self.dir.0), default_env: None };
         invocation.run_stage(&self.spec.hooks, Stage::CreateContainer)
     }
 
