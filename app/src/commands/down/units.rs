@@ -30,9 +30,9 @@ pub(crate) async fn stop(place: &InstanceFlags, pods: Pods) -> Result<bool, Fata
     // With only --data-dir, the node is the default one, and may be another cluster's.
     let state = NodePaths::new(&place.root_dir).state;
     let resolved = |dir: &Path| fs::canonicalize(dir).ok();
-    if resolved(&place.data_dir) != resolved(&state) && pid_file::running(&state).is_some() {
+    if resolved(&place.data_dir) != resolved(&state) && knarr_os::paths::store(&state).exists() {
         return Err(Fatal(format!(
-            "another cluster runs in {}, so nothing was stopped: name this cluster's --root-dir, \
+            "{} holds another cluster, so nothing was stopped: name this cluster's --root-dir, \
              or an empty directory if it has no node",
             state.display()
         )));
