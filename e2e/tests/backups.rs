@@ -139,12 +139,14 @@ fn restore_on_another_host_names_the_flag_for_the_node() {
         machine.knarr("backup @plain.knarr @data").success();
         machine.knarr("backup --volumes-only @volumes.knarr @root").success();
 
-        for file in ["@plain.knarr", "@volumes.knarr"] {
+        // A whole backup restores the flag, and one of volumes asks for it.
+        let advice = "--node-name node-1";
+        for (file, flag) in [("@plain.knarr", "--node-name=node-1"), ("@volumes.knarr", advice)] {
             let restore = format!("restore {file} --dry-run --data-dir @new");
             let effect = machine.knarr(&format!("{restore} --root-dir @other")).success();
-            assert!(effect.contains("--node-name node-1"), "{effect}");
+            assert!(effect.contains(flag), "{effect}");
             let effect = machine.knarr(&format!("{restore} @root")).success();
-            assert!(!effect.contains("--node-name"), "{effect}");
+            assert!(!effect.contains(advice), "{effect}");
         }
     });
 }
