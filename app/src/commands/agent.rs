@@ -69,7 +69,7 @@ pub(crate) struct AgentFlags {
     pub(crate) end_with_stdin: bool,
     #[command(flatten)]
     _forget: ForgetFlags,
-    /// What the agent remembers once it has joined; `None` for a child node.
+    /// The flags to store once the agent has joined; `None` for a child node.
     #[arg(skip)]
     pub(crate) remembered: Option<Remembered>,
     #[command(flatten)]

@@ -16,7 +16,7 @@ use knarr_process::process::{self, ShutdownSignal};
 pub(crate) struct ServerRoleFlags {
     #[command(flatten)]
     _forget: ForgetFlags,
-    /// What the server remembers once it serves.
+    /// The flags to store once the server is ready.
     #[arg(skip)]
     pub(crate) remembered: Remembered,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! What machines outside the cluster reach: published ports as far as the host's firewall allows,
+//! Access from outside the cluster: published ports as far as the host's firewall allows,
 //! and nothing else.
 
 use std::net::TcpListener;

@@ -13,7 +13,7 @@ use knarr_process::fatal::Fatal;
 use knarr_process::pid_file;
 use knarr_upgrade::systemd;
 
-/// What happens to the Pods of a node that runs as a service.
+/// Whether stopping a node's service also stops its Pods.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pods {
     Stay,

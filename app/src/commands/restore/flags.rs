@@ -8,7 +8,7 @@ use knarr_config::remembered::{FILE, Remembered};
 use knarr_process::address::source_for;
 use knarr_process::fatal::Fatal;
 
-/// What a restore does with the backup's flags.
+/// A restore's plan for the backup's flags.
 #[derive(Default)]
 pub(super) struct FlagsPlan {
     restored: Restored,

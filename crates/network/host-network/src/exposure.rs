@@ -127,7 +127,7 @@ struct State {
     /// `None` until the firewall has been read.
     host_rules: watch::Receiver<Option<Report>>,
     annotation: watch::Sender<Value>,
-    /// What the kernel has, with the addresses of the cluster's machines.
+    /// The loaded rules, with the addresses of the cluster's machines.
     loaded: Option<(Exposure, BTreeSet<IpAddr>)>,
     /// Why the last write failed.
     failure: Option<String>,

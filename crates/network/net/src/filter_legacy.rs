@@ -17,7 +17,7 @@ use socket2::{Domain, Socket, Type};
 
 use crate::host_programs::{Variant, iptables};
 
-/// How often the tables are checked for changes.
+/// The interval at which the tables are polled for changes.
 pub(crate) const POLL: Duration = Duration::from_secs(1);
 
 /// `IPT_SO_GET_INFO` and `IPT_SO_GET_ENTRIES`; IPv6 has the same numbers.

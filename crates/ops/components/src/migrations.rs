@@ -80,7 +80,7 @@ fn has_run_a_node(state: &Path) -> io::Result<bool> {
         || state.join("container-runtime-endpoint").try_exists()?)
 }
 
-/// A host's firewall did not apply to published ports, so nobody had to allow them in it.
+/// Before state format 6, published ports bypassed the host's firewall and needed no rule.
 fn keep_ports(state: &Path) -> io::Result<()> {
     if !has_run_a_node(state)? {
         return Ok(());

@@ -142,7 +142,7 @@ pub struct BackupSchedule {
     pub data_dir: PathBuf,
     /// The root directory of the machine's node.
     pub root_dir: PathBuf,
-    /// What this start has yet to remember.
+    /// The flags that this start has yet to store.
     pub pending_flags: Option<Remembered>,
 }
 

@@ -113,7 +113,7 @@ pub struct Completed {
     /// Remarks for standard error about the selected cluster.
     pub hints: Vec<String>,
     pub selection: Selection,
-    /// What a start has yet to write. Merging writes nothing, as the result may not parse.
+    /// A start's pending writes. Merging writes nothing, as the result may not parse.
     pub start: Option<Start>,
 }
 

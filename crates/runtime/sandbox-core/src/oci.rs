@@ -40,7 +40,7 @@ pub fn annotations(
     values.map(|(name, value)| (format!("io.kubernetes.cri.{name}"), String::from(value))).into()
 }
 
-/// What is known of a container only once its root file system is set up.
+/// The container's properties that are resolved with its root file system.
 #[derive(Debug)]
 pub struct Resolved<'a> {
     /// The absolute path of the root file system.

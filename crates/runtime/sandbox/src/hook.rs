@@ -34,7 +34,7 @@ pub(crate) fn state_of(dir: &ContainerDir, spec: &ContainerSpec, pid: i32) -> St
     State { id: dir.id(), pid, bundle, annotations: spec.annotations.clone() }
 }
 
-/// What a hook gets from its caller.
+/// A hook's state, working directory and default environment.
 pub(crate) struct Invocation<'a> {
     pub(crate) state: &'a State,
     /// The working directory; `None` for the caller's.

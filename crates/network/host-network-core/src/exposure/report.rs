@@ -1,4 +1,4 @@
-//! What a node reports about its exposure, for `knarr why` and `knarr trace`.
+//! A node's exposure report, for `knarr why` and `knarr trace`.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -211,7 +211,7 @@ impl Scope<'_> {
         Some(vec![has_header, condition.unwrap_or(Condition::Unknown)])
     }
 
-    /// What the kernel knows about a packet beyond its headers.
+    /// A `meta`, `ct` or `fib` expression, or a match on an extension header.
     fn metadata(
         &self,
         kind: &str,
