@@ -136,6 +136,21 @@ fn down_keeps_containers_unless_drain_is_given() {
 }
 
 #[test]
+fn down_does_not_stop_the_containers_of_another_cluster() {
+    alone(|machine| {
+        let up = machine.start(&UP.replace("@data", "--data-dir @root/var/lib/knarr"));
+        up.line("Ready", |line| line.starts_with("Ready"));
+        machine.import("nginx");
+        machine.apply(&nginx(3));
+        machine.wait("deployment/web", READY_3);
+
+        let refused = machine.knarr("down --stop-containers @data @root").failure();
+        assert!(refused.contains("holds another cluster"), "{refused}");
+        assert_eq!(machine.running_containers(), 3);
+    });
+}
+
+#[test]
 fn reset_restores_the_host_to_its_previous_state() {
     alone(|machine| {
         let mut up = with_web(machine);

@@ -3,11 +3,13 @@
 pub(super) mod units;
 
 use std::io::IsTerminal as _;
+use std::path::Path;
 
 use knarr_config::instance::InstanceFlags;
 use knarr_local_cluster::instance::{nodes, remove_containers, stop, stop_with_pods};
 use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
+use knarr_process::pid_file;
 use knarr_process::selection::is_rootless;
 use knarr_rootless::Machine;
 
@@ -31,6 +33,12 @@ pub(crate) struct DownFlags {
 
 /// Stops knarr; with `--stop-containers` its containers too.
 pub(crate) async fn run(flags: DownFlags) -> Result<(), Fatal> {
+    // A store that no server runs on may be left over, beside this cluster's node.
+    let state = NodePaths::new(&flags.place.root_dir).state;
+    if flags.stop_containers && pid_file::running(&state).is_some() {
+        require_own_node(&flags.place)?;
+    }
+
     let nodes = nodes(&flags.place);
     let has_pods = || nodes.iter().any(|(_, node)| has_sandboxes(node));
     let stopped = if flags.stop_containers && !flags.force {
@@ -65,6 +73,21 @@ pub(crate) async fn run(flags: DownFlags) -> Result<(), Fatal> {
         println!("Nothing was running.");
     }
     Ok(())
+}
+
+/// With only `--data-dir`, the node is the default one, and may be another cluster's.
+fn require_own_node(place: &InstanceFlags) -> Result<(), Fatal> {
+    let state = NodePaths::new(&place.root_dir).state;
+    let resolved = |dir: &Path| std::fs::canonicalize(dir).ok();
+    if resolved(&place.data_dir) == resolved(&state) || !knarr_os::paths::store(&state).exists() {
+        return Ok(());
+    }
+
+    Err(Fatal(format!(
+        "{} holds another cluster, so nothing was stopped: name this cluster's --root-dir, or an \
+         empty directory if it has no node",
+        state.display()
+    )))
 }
 
 fn has_sandboxes(node: &NodePaths) -> bool {

@@ -8,7 +8,6 @@ use knarr_components::node_shutdown::{self, StopRequest};
 use knarr_config::instance::InstanceFlags;
 use knarr_data_plane_core::lifetime::unit_of;
 use knarr_local_cluster::instance::{nodes, pid_dirs};
-use knarr_os::paths::NodePaths;
 use knarr_process::fatal::Fatal;
 use knarr_process::pid_file;
 use knarr_upgrade::systemd;
@@ -26,17 +25,7 @@ pub(crate) async fn stop(place: &InstanceFlags, pods: Pods) -> Result<bool, Fata
     if units.is_empty() {
         return Ok(false);
     }
-
-    // With only --data-dir, the node is the default one, and may be another cluster's.
-    let state = NodePaths::new(&place.root_dir).state;
-    let resolved = |dir: &Path| fs::canonicalize(dir).ok();
-    if resolved(&place.data_dir) != resolved(&state) && knarr_os::paths::store(&state).exists() {
-        return Err(Fatal(format!(
-            "{} holds another cluster, so nothing was stopped: name this cluster's --root-dir, \
-             or an empty directory if it has no node",
-            state.display()
-        )));
-    }
+    super::require_own_node(place)?;
 
     // If a request fails, as on a full disk, the Pods stop after their kubelet.
     let stopping = nodes(place).into_iter().filter(|_| pods == Pods::Stop);
