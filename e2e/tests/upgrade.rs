@@ -148,6 +148,23 @@ fn store_is_migrated_again_after_an_older_state_is_restored() {
 }
 
 #[test]
+fn check_upgrade_refuses_a_gateway_port_that_is_published_on_one_address() {
+    alone(|machine| {
+        let mut up = machine.start(&format!("{UP} --publish 80:80"));
+        up.line("Ready", |line| line.starts_with("Ready"));
+        assert!(up.end(Signal::TERM).success());
+        fs::write(machine.path("data/format"), "5 0.5.0\n").unwrap();
+        machine.knarr("check upgrade @data @root").success();
+
+        let file = machine.path("data/flags.json");
+        let flags = fs::read_to_string(&file).unwrap();
+        fs::write(file, flags.replace("\"80:80", "\"127.0.0.1:80:80")).unwrap();
+        let refused = machine.knarr("check upgrade @data @root").failure();
+        assert!(refused.contains("--publish 127.0.0.1:80:80"), "{refused}");
+    });
+}
+
+#[test]
 fn check_upgrade_names_overgrown_claims_in_an_older_state() {
     alone(|machine| {
         let _up = machine.up();
