@@ -410,7 +410,8 @@ fn beside_docker(machine: &Machine, variant: &str) {
     let added = rules();
     let added: Vec<&str> = added.lines().filter(|line| !dockers.contains(line)).collect();
     assert_eq!(added.len(), 6, "{added:?}");
-    let own = [format!(" {}+ -j ACCEPT", &a.link()[..6]), "0x2000/0x2000 -j ACCEPT".into()];
+    let published = "--ctstate DNAT -m connmark --mark 0x2000/0x2000 -j ACCEPT";
+    let own = [format!(" {}+ -j ACCEPT", &a.link()[..6]), published.into()];
     assert!(added.iter().all(|rule| own.iter().any(|end| rule.ends_with(end))), "{added:?}");
 
     // An administrator's rules still count.

@@ -71,7 +71,10 @@ impl Accept {
         match self {
             Self::FromPods => format!("-i {links}+ -j ACCEPT"),
             Self::ToPods => format!("-o {links}+ -j ACCEPT"),
-            Self::Published => format!("-m connmark --mark {mark:#x}/{mark:#x} -j ACCEPT"),
+            // Other programs set conntrack marks too, so that bit alone proves nothing.
+            Self::Published => format!(
+                "-m conntrack --ctstate DNAT -m connmark --mark {mark:#x}/{mark:#x} -j ACCEPT"
+            ),
         }
     }
 }

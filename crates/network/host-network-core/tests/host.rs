@@ -87,7 +87,8 @@ fn accept_rules_are_inserted_just_before_the_default_verdict() {
     assert_eq!(add(&["-P FORWARD ACCEPT", docker]), "[]");
     assert_eq!(add(&[drop, docker, other]), "[Insert(2, FromPods), Insert(2, ToPods)]");
     assert_eq!(add(&[drop, managed[0], docker, managed[1]]), "[Insert(3, Published)]");
-    let published = "-A FORWARD -m connmark --mark 0x2000/0x2000 -j ACCEPT";
+    let published =
+        "-A FORWARD -m conntrack --ctstate DNAT -m connmark --mark 0x2000/0x2000 -j ACCEPT";
     assert_eq!(add(&[drop, managed[0], published, managed[1]]), "[]");
     assert_eq!(add(&[managed[0], reject, managed[1]]), "[Delete(2), Insert(1, ToPods)]");
     let ufw = "-A FORWARD -j ufw6-after-logging-forward";

@@ -112,10 +112,37 @@ fn put_edit(
 const BY_LINK: [(Accept, u32); 2] =
     [(Accept::FromPods, META_IIFNAME), (Accept::ToPods, META_OIFNAME)];
 
-/// `struct xt_connmark_mtinfo1`, padded: the mark, the mask, and no inversion.
-fn connmark_info() -> Vec<u8> {
+/// The matches of [`Accept::Published`], each with its name, its revision and its padded data.
+fn published_matches() -> [(&'static str, u32, Vec<u8>); 2] {
+    const XT_CONNTRACK_STATE: u16 = 1;
+    const XT_CONNTRACK_STATE_DNAT: u16 = 0x80;
+
+    // `struct xt_conntrack_mtinfo3`, with only `match_flags` and `state_mask`.
+    let mut conntrack = vec![0; 168];
+    conntrack[146..148].copy_from_slice(&XT_CONNTRACK_STATE.to_ne_bytes());
+    conntrack[150..152].copy_from_slice(&XT_CONNTRACK_STATE_DNAT.to_ne_bytes());
+
+    // `struct xt_connmark_mtinfo1`: the mark, the mask, and no inversion.
     let bit = PUBLISHED_CONNECTION.to_ne_bytes();
-    [bit, bit, [0; 4], [0; 4]].concat()
+    let connmark = [bit, bit, [0; 4], [0; 4]].concat();
+
+    [("conntrack", 3, conntrack), ("connmark", 1, connmark)]
+}
+
+fn put_published_matches(out: &mut Messages) {
+    for (name, revision, info) in published_matches() {
+        expression(out, "match", |out| {
+            out.text(NFTA_MATCH_NAME, name);
+            out.number(NFTA_MATCH_REV, revision);
+            out.put(NFTA_MATCH_INFO, &info);
+        });
+    }
+}
+
+fn are_published_matches(matches: [&[u8]; 2]) -> bool {
+    matches.into_iter().zip(published_matches()).all(|(found, (name, _, info))| {
+        text(found, NFTA_MATCH_NAME) == name && attribute(found, NFTA_MATCH_INFO) == Some(&info)
+    })
 }
 
 fn put_links(out: &mut Messages, key: u32, links: &str) {
@@ -134,11 +161,7 @@ fn put_links(out: &mut Messages, key: u32, links: &str) {
 fn put_accept(out: &mut Messages, accept: Accept, links: &str) {
     match BY_LINK.into_iter().find(|(other, _)| *other == accept) {
         Some((_, key)) => put_links(out, key, links),
-        None => expression(out, "match", |out| {
-            out.text(NFTA_MATCH_NAME, "connmark");
-            out.number(NFTA_MATCH_REV, 1);
-            out.put(NFTA_MATCH_INFO, &connmark_info());
-        }),
+        None => put_published_matches(out),
     }
 
     expression(out, "counter", |_| {});
@@ -185,9 +208,8 @@ fn classify(expressions: &[u8], links: &str) -> FilterRule {
                 BY_LINK.into_iter().find(|(_, key)| number(meta, NFTA_META_KEY) == Some(*key));
             own.map_or(FilterRule::Other, |(accept, _)| FilterRule::Own(accept))
         }
-        [("match", matched), ("immediate", data)]
-            if text(matched, NFTA_MATCH_NAME) == "connmark"
-                && attribute(matched, NFTA_MATCH_INFO) == Some(&connmark_info())
+        [("match", first), ("match", second), ("immediate", data)]
+            if are_published_matches([first, second])
                 && number(verdict(data), NFTA_VERDICT_CODE) == Some(ACCEPT) =>
         {
             FilterRule::Own(Accept::Published)
