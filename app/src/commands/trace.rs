@@ -2,7 +2,7 @@
 
 use clap::Args;
 use knarr_diagnosis::Connection;
-use knarr_diagnosis_core::{HOST, edits_on_trace};
+use knarr_diagnosis_core::{Code, HOST, edits_on_trace};
 use knarr_json_core::json;
 use knarr_process::fatal::Fatal;
 
@@ -68,8 +68,12 @@ pub(crate) async fn run(flags: TraceFlags) -> Result<(), Fatal> {
     }
 
     flags.question.output.print(&tree, text.trim_start())?;
-    match trace?.end() {
-        Some(step) => Err(Fatal(format!("the connection fails ({})", step.layer))),
-        None => Ok(()),
+    let trace = trace?;
+    if let Some(step) = trace.end() {
+        return Err(Fatal(format!("the connection fails ({})", step.layer)));
     }
+    if trace.steps.iter().any(|step| step.finding.code == Code::HostFirewallUnknown) {
+        return Err(Fatal("the node's firewall is unknown: check it on the node's machine".into()));
+    }
+    Ok(())
 }

@@ -54,6 +54,7 @@ codes! {
         ContainerRecycled "A container ran for 30 seconds or more, and ended without an error",
         Healthy "No known problem",
         Hint "A similar name, label or object",
+        HostFirewallUnknown "Whether a host's firewall admits a client is unknown",
         LastChange "The change after which the problem began",
         Log "Output of a container",
         Passed "A step of a connection that succeeds",

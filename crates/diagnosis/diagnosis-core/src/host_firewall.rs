@@ -12,11 +12,18 @@ use knarr_views_core::ServiceType;
 
 use crate::finding::abbreviated_list;
 use crate::trace::FEW_NODES;
-use crate::{Code, Finding, NODES, Object, Snapshot, node, ports};
+use crate::{Code, Finding, NODES, Object, Snapshot, items, node, ports, text};
 
-/// `None` for a node of an earlier release, which lets every client pass.
-pub(crate) fn report(node: &Object<'_>) -> Option<Report> {
-    Report::parse(node.metadata().annotation(REPORT)?)
+/// Why a node's firewall is unknown.
+pub(crate) enum Unreported {
+    /// The node runs another kubelet or an earlier release, or is still starting.
+    Absent,
+    Invalid,
+}
+
+pub(crate) fn report(node: &Object<'_>) -> Result<Report, Unreported> {
+    let annotation = node.metadata().annotation(REPORT).ok_or(Unreported::Absent)?;
+    Report::parse(annotation).ok_or(Unreported::Invalid)
 }
 
 /// A finding about a blocked client, with the command that admits it.
@@ -42,15 +49,28 @@ pub(crate) fn of_object(object: &Object<'_>, cluster: &Snapshot) -> Vec<Finding>
     }
     let nodes = match object.kind {
         "pod" => Vec::from_iter(cluster.find(NODES, "", object.as_pod().spec().node_name())),
-        _ => cluster.items(FEW_NODES).map(|tree| Object::of(NODES, tree)).collect(),
+        _ => first_nodes(cluster),
     };
 
     let mut nodes_by_finding = BTreeMap::<Finding, Vec<String>>::new();
+    let mut invalid = Vec::new();
     for node in &nodes {
-        let Some(report) = report(node) else { continue };
+        let report = match report(node) {
+            Ok(report) => report,
+            Err(Unreported::Absent) => continue,
+            Err(Unreported::Invalid) => {
+                invalid.push(node.id());
+                continue;
+            }
+        };
         for finding in ports.iter().filter_map(|port| of_port(*port, node, &report)) {
             nodes_by_finding.entry(finding).or_default().push(node.id());
         }
+    }
+
+    if !invalid.is_empty() {
+        let nodes = abbreviated_list(invalid.iter());
+        cluster.note_unchecked(format!("the firewall of {nodes}: invalid annotation {REPORT}"));
     }
 
     let with_nodes = |(finding, nodes): (Finding, Vec<String>)| {
@@ -58,6 +78,16 @@ pub(crate) fn of_object(object: &Object<'_>, cluster: &Snapshot) -> Vec<Finding>
         Finding { text, ..finding }
     };
     nodes_by_finding.into_iter().map(with_nodes).collect()
+}
+
+fn first_nodes(cluster: &Snapshot) -> Vec<Object<'_>> {
+    let Ok(list) = cluster.try_read(FEW_NODES) else { return Vec::new() };
+    let nodes = Vec::from_iter(items(list, "/items").map(|tree| Object::of(NODES, tree)));
+
+    if !text(list, "/metadata/continue").is_empty() {
+        cluster.note_unchecked(format!("the firewalls of all but the first {} nodes", nodes.len()));
+    }
+    nodes
 }
 
 fn of_port(port: Port, node: &Object<'_>, report: &Report) -> Option<Finding> {

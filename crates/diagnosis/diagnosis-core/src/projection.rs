@@ -20,7 +20,8 @@ pub const BRIEF: &str = "brief:";
 pub const METADATA: &str = "metadata:";
 /// As [`METADATA`], with labels and creation times.
 pub(crate) const LABELS: &str = "metadata:labels:";
-/// The pseudo-path of up to 10,000 Nodes, with only names, conditions, addresses and resources.
+/// The pseudo-path of up to 10,000 Nodes, with only names, conditions, addresses, Pod CIDRs and
+/// resources.
 pub const NODE_SUMMARIES: &str = "summary:/api/v1/nodes?limit=10000";
 
 const NAME: Projection = Only(&[("name", All), ("namespace", All)]);
@@ -37,7 +38,8 @@ const BRIEF_ITEM: Projection = Except(&[
 const CONDITION: Projection = Only(&[("type", All), ("status", All)]);
 const NODE_STATUS: Projection =
     Only(&[("addresses", All), ("allocatable", All), ("conditions", CONDITION)]);
-const NODE_ITEM: Projection = Only(&[("metadata", NAME), ("status", NODE_STATUS)]);
+const NODE_ITEM: Projection =
+    Only(&[("metadata", NAME), ("spec", Only(&[("podCIDRs", All)])), ("status", NODE_STATUS)]);
 
 const LIFECYCLE: Projection =
     Only(&[("name", All), ("namespace", All), ("deletionTimestamp", All)]);

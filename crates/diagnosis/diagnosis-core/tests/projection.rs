@@ -15,7 +15,7 @@ fn projection_keeps_only_the_selected_fields() {
     let fields = json!({"f:metadata": finalizers, "f:spec": {"f:a": {}}});
     let node = json!({
         "metadata": {"name": "n", "managedFields": [{"manager": "m", "fieldsV1": fields}]},
-        "spec": {"fieldsV1": 1, "a\"b": 2},
+        "spec": {"fieldsV1": 1, "a\"b": 2, "podCIDRs": ["10.42.0.0/24"]},
         "status": {"images": [{}], "conditions": [{"type": "Ready", "message": "m"}]}});
     let list = |item: &Value| json!({"metadata": {"continue": "c"}, "items": [item]});
 
@@ -23,7 +23,10 @@ fn projection_keeps_only_the_selected_fields() {
     brief["metadata"]["managedFields"][0]["fieldsV1"] = json!({"f:metadata": finalizers});
     brief["status"].as_object_mut().unwrap().remove("images");
     assert_eq!(decode(BRIEF, &list(&node)), list(&brief));
-    let summary = json!({"metadata": {"name": "n"}, "status": {"conditions": [{"type": "Ready"}]}});
+    let summary = json!({
+        "metadata": {"name": "n"},
+        "spec": {"podCIDRs": ["10.42.0.0/24"]},
+        "status": {"conditions": [{"type": "Ready"}]}});
     assert_eq!(decode(NODE_SUMMARIES, &list(&node)), list(&summary));
     let table = |object: &Value| json!({"rows": [{"cells": [1], "object": object}]});
     assert_eq!(decode(TABLE, &table(&node)), table(&json!({"metadata": {"name": "n"}})));

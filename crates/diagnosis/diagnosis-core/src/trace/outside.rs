@@ -6,14 +6,15 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use knarr_api_core::ip::{Cidr, Family};
-use knarr_host_network_core::exposure::{Connection, Port};
+use knarr_host_network_core::exposure::{Connection, Port, REPORT};
 use knarr_kube_proxy_core::{Key, Service};
 use knarr_views_core::ServiceExternalTrafficPolicy;
 
 use super::destination::{Destination, TraceTarget};
 use super::{Client, Step, Trace, host, zone};
+use crate::host_firewall::Unreported;
 use crate::snapshot::Unknown;
-use crate::{Code, NODES, Object, SERVICES, Snapshot, host_firewall, node, target};
+use crate::{Code, NODE_SUMMARIES, NODES, Object, SERVICES, Snapshot, host_firewall, node, target};
 
 const LAYER: &str = "firewall";
 
@@ -79,7 +80,7 @@ impl Client<'_> {
     }
 
     fn node_of_pod_address(&self, address: IpAddr) -> Result<Option<String>, Unknown> {
-        let nodes = crate::items(self.cluster.try_read(super::FEW_NODES)?, "/items");
+        let nodes = crate::items(self.cluster.try_read(NODE_SUMMARIES)?, "/items");
         let has_address = |node: &Object<'_>| {
             let mut cidrs = crate::items(node.tree, "/spec/podCIDRs").filter_map(|it| it.as_str());
             cidrs.any(|cidr| cidr.parse().is_ok_and(|it: Cidr| it.contains(address)))
@@ -145,7 +146,10 @@ impl Client<'_> {
 }
 
 fn firewall_step(node: &Object<'_>, client: IpAddr, destination: IpAddr, port: Port) -> Step {
-    let Some(report) = host_firewall::report(node) else { return unreported(node) };
+    let report = match host_firewall::report(node) {
+        Ok(report) => report,
+        Err(why) => return unreported(node, &why),
+    };
     let connection = Connection { link: &report.uplink, source: Some(client), destination, port };
 
     if let Some(block) = report.firewall.block(&connection) {
@@ -153,17 +157,17 @@ fn firewall_step(node: &Object<'_>, client: IpAddr, destination: IpAddr, port: P
             format!("on {}, port {port} of {} is closed to {client}", node.id(), report.uplink);
         return Step::end(LAYER, host_firewall::blocked(&text, &block, Some(client), port));
     }
-    let text = match report.is_truncated {
-        true => {
-            format!("has too many firewall rules to report; whether they admit {client} is unknown")
-        }
-        false => format!("admits {client} to port {port}"),
-    };
-    Step::passed(LAYER, node.finding(Code::Passed, &text))
+    if report.is_truncated {
+        return unknown(node, "has too many firewall rules to report");
+    }
+    Step::passed(LAYER, node.finding(Code::Passed, &format!("admits {client} to port {port}")))
 }
 
 fn routed_step(node: &Object<'_>, client: IpAddr) -> Step {
-    let Some(report) = host_firewall::report(node) else { return unreported(node) };
+    let report = match host_firewall::report(node) {
+        Ok(report) => report,
+        Err(why) => return unreported(node, &why),
+    };
     if report.admits_routed(client) {
         let text = format!("lets {client} reach Pod addresses and cluster IPs, if it has a route");
         return Step::passed(LAYER, node.finding(Code::Passed, &text));
@@ -178,7 +182,15 @@ fn routed_step(node: &Object<'_>, client: IpAddr) -> Step {
     Step::end(LAYER, finding)
 }
 
-fn unreported(node: &Object<'_>) -> Step {
-    let text = "does not report its firewall; whether it admits the client is unknown";
-    Step::passed(LAYER, node.finding(Code::Passed, text))
+fn unreported(node: &Object<'_>, why: &Unreported) -> Step {
+    match why {
+        Unreported::Absent => unknown(node, "does not report its firewall"),
+        Unreported::Invalid => unknown(node, &format!("has an invalid annotation {REPORT}")),
+    }
+}
+
+/// The trace goes on, because a later step may show that the connection fails anyway.
+fn unknown(node: &Object<'_>, why: &str) -> Step {
+    let text = format!("{why}; whether it admits the client is unknown");
+    Step::passed(LAYER, node.finding(Code::HostFirewallUnknown, &text))
 }
