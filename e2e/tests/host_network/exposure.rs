@@ -3,7 +3,7 @@
 
 use std::net::TcpListener;
 
-use knarr_e2e::{Machine, Neighbour, Outcome, PATIENCE, Running, alone, eventually};
+use knarr_e2e::{Machine, Neighbour, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;
 
 use super::software::{Bus, ufw};
@@ -139,6 +139,13 @@ fn stranger_with_a_route_reaches_only_published_ports_unless_its_range_is_allowe
 
         let trace = machine.knarr("trace 10.9.0.2 pod/db:80 @kubeconfig");
         assert!(!trace.status.success() && trace.out.contains("--routed-clients"), "{trace}");
+
+        machine.knarr("trace 10.9.0.3 pod/db:80 @kubeconfig").success();
+        machine.kubectl("annotate --overwrite node/node-1 knarr.io/exposure=damaged");
+        let trace = machine.knarr("trace 10.9.0.3 pod/db:80 @kubeconfig");
+        assert!(!trace.status.success() && trace.err.contains("firewall is unknown"), "{trace}");
+        let why = machine.knarr("why service/db @kubeconfig").success();
+        assert!(why.contains("not checked: the firewall of node/node-1"), "{why}");
     });
 }
 
@@ -160,6 +167,40 @@ fn forwarding_policy_of_docker_does_not_close_a_port_with_a_remote_endpoint() {
               ports: [{name: '', port: 80}], endpoints: [{addresses: [10.9.0.3]}]}",
         );
         until_open(&two, &[30432]);
+    });
+}
+
+#[test]
+fn ports_are_published_only_after_the_firewall_is_read() {
+    alone(|machine| {
+        sh("nft 'add table inet host
+            add chain inet host in { type filter hook input priority 0; }
+            add rule inet host in tcp dport 5432 drop'");
+
+        // An `nft` that is slow once, and records the tables that appeared meanwhile.
+        let (bin, tables) = (machine.path("bin"), machine.path("tables"));
+        let nft = sh("command -v nft");
+        let script = format!(
+            "#!/bin/sh\n[ -e {tables:?} ] || {{ sleep 3; {nft} list tables >{tables:?}; }}
+             exec {nft} \"$@\"\n",
+            nft = nft.trim(),
+        );
+        std::fs::create_dir_all(&bin).unwrap();
+        std::fs::write(bin.join("nft"), script).unwrap();
+        sh(&format!("chmod +x {:?}", bin.join("nft")));
+
+        let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
+        let _up = Running::start("knarr", machine.command(UP).env("PATH", path));
+        let has_services = |tables: &str| {
+            tables.lines().any(|it| it.contains("knarr-") && it.matches('-').count() == 1)
+        };
+        eventually(PATIENCE, "the Service rules and the firewall are loaded", || {
+            let tables = sh("nft list tables");
+            has_services(&tables) && tables.contains("-exposure")
+        });
+
+        let early = std::fs::read_to_string(tables).unwrap();
+        assert!(early.contains("inet host") && !has_services(&early), "{early}");
     });
 }
 

@@ -19,7 +19,7 @@ use knarr_informer::{ENDPOINT_SLICES, Informers, Scope, Subset};
 use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_net::{HostNetwork, InputRulesWatch, NetError, NetfilterError, Network, Table};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use self::kept_ports::KeptPorts;
@@ -69,17 +69,21 @@ pub enum ExposureError {
     KeptPorts(PathBuf, std::io::Error),
 }
 
-/// Runs until `drain` is signalled.
+/// Runs until `drain` is signalled. Signals `ready` once the node may publish ports: after a boot,
+/// that is when the firewall has been read and applied.
 ///
 /// # Errors
 /// [`ExposureError`], only at startup.
 pub async fn run(
     config: ExposureConfig,
     informers: Informers,
+    ready: oneshot::Sender<()>,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), ExposureError> {
     let mut table = Table::open(&config.instance, TableKind::Exposure)?.owned();
     let kernel = table.watch()?;
+    let is_serving =
+        table.exists()? || Table::open(&config.instance, TableKind::Services)?.exists()?;
     let kept = KeptPorts::load(&config.kept_ports_file)
         .map_err(|error| ExposureError::KeptPorts(config.kept_ports_file.clone(), error))?;
 
@@ -97,11 +101,25 @@ pub async fn run(
     let reading = reader.follow(InputRulesWatch::open()?, send_rules);
     tasks.spawn(async move { match reading.await {} });
 
-    let machines = Machines::default();
-    let mut state =
-        State { config, table, machines, host_rules, annotation, loaded: None, failure: None };
+    let mut state = State {
+        config,
+        table,
+        machines: Machines::default(),
+        was_serving: is_serving,
+        host_rules,
+        annotation,
+        loaded: None,
+        failure: None,
+    };
+    let mut ready = Some(ready);
     let mut has_new_machines = false;
     loop {
+        // A failure to load has its Event. The kernel may lack a feature for good.
+        let is_ready = is_serving || state.loaded.is_some() || state.failure.is_some();
+        if let Some(ready) = ready.take_if(|_| is_ready) {
+            ready.send(()).ok();
+        }
+
         tokio::select! {
             Some((resource, change)) = changes.recv() => {
                 has_new_machines |= state.machines.apply(resource, &change);
@@ -124,6 +142,8 @@ struct State {
     config: ExposureConfig,
     table: Table,
     machines: Machines,
+    /// Whether the node had its rules when this process started.
+    was_serving: bool,
     /// `None` until the firewall has been read.
     host_rules: watch::Receiver<Option<Report>>,
     annotation: watch::Sender<Value>,
@@ -134,10 +154,12 @@ struct State {
 }
 
 impl State {
-    /// Until both are known, the table of the previous process stays.
+    /// Until the firewall and the machines are known, the rules of the previous process stay.
+    /// Without such rules there is no traffic to lose, and the machines are added as they arrive.
     fn commit(&mut self) {
         let report = self.host_rules.borrow_and_update().clone();
-        let Some(mut report) = report.filter(|_| self.machines.is_synced()) else { return };
+        let has_machines = self.machines.is_synced() || !self.was_serving;
+        let Some(mut report) = report.filter(|_| has_machines) else { return };
 
         let routed = self.routed();
         if let Routed::Only(ranges) = &routed {

@@ -137,6 +137,15 @@ impl Table {
         &self.name
     }
 
+    /// Whether the kernel has it, with a chain.
+    ///
+    /// # Errors
+    /// [`NetfilterError`].
+    pub fn exists(&mut self) -> Result<bool, NetfilterError> {
+        let chains = crate::ruleset::chains(&mut self.socket, INET)?;
+        Ok(chains.iter().any(|chain| chain.table == self.name))
+    }
+
     /// Watches for changes by other programs, from the next replacement or removal on. Call it
     /// within a Tokio runtime, in the table's namespace.
     ///

@@ -17,7 +17,7 @@ use knarr_config::{kubelet_config, ranges};
 use knarr_data_plane::{Credentials, Desired, ServiceRules, Settings, without_reused_addresses};
 use knarr_dns::DnsConfig;
 use knarr_host_network::HostNetworkConfig;
-use knarr_host_network::exposure::{self, ExposureConfig};
+use knarr_host_network::exposure::{self, ExposureConfig, ExposureError};
 use knarr_host_network::routes::{Encryption, RoutesConfig};
 use knarr_images::Peers;
 use knarr_informer::Informers;
@@ -36,7 +36,7 @@ use knarr_process::fatal::Fatal;
 use knarr_process::process::ShutdownSignal;
 use knarr_process::version::git_version;
 use knarr_process::{pid_file, state_format};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
@@ -87,6 +87,7 @@ impl NodeBootstrap {
 
         let ca = self.identity.ca.clone();
         let access = follow_access(ca, certificates.subscribe(), servers.subscribe(), &mut tasks);
+        let exposure = node.start_exposure(&shutdown).await?;
         self.data_plane.supervise(node.desired_data_plane(access))?;
 
         tasks.spawn(servers.follow_shared(node.informers.clone()));
@@ -97,7 +98,7 @@ impl NodeBootstrap {
                 () = follow_cluster(&self.identity, &client, disabled, self.check_interval) => {}
             }
         });
-        node.run(shutdown).await
+        node.run(exposure, shutdown).await
     }
 }
 
@@ -242,9 +243,29 @@ impl PreparedNode {
         (PoliciesConfig { node_name, instance, drops }, facts)
     }
 
+    /// Returns once the host's firewall applies to the ports that Services and Pods publish.
+    async fn start_exposure(
+        &self,
+        shutdown: &ShutdownSignal,
+    ) -> Result<JoinSet<Result<(), ExposureError>>, Fatal> {
+        let (ready, is_ready) = oneshot::channel();
+        let (config, informers) = (self.exposure_config(), self.informers.clone());
+        let mut task =
+            JoinSet::from_iter([exposure::run(config, informers, ready, shutdown.clone())]);
+
+        if is_ready.await.is_err() {
+            task.join_next().await.expect("it has a task")??;
+        }
+        Ok(task)
+    }
+
     /// Runs the kubelet, routes and network policies, all with the node's credentials and the same
     /// informers.
-    pub async fn run(self, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    async fn run(
+        self,
+        mut exposure: JoinSet<Result<(), ExposureError>>,
+        shutdown: ShutdownSignal,
+    ) -> Result<(), Fatal> {
         self.remove_disabled().await?;
         let (policy_config, facts) = self.policies_and_facts();
         let serves_dns = self.serves_dns();
@@ -260,9 +281,6 @@ impl PreparedNode {
         knarr_host_network::routes::prepare(&routes_config).await?;
         let routes =
             knarr_host_network::routes::run(routes_config, informers.clone(), shutdown.clone());
-        // A task, so that its rules wait neither for the runtime nor for the kubelet.
-        let exposure = exposure::run(self.exposure_config(), informers.clone(), shutdown.clone());
-        let mut exposure = JoinSet::from_iter([exposure]);
 
         let runs_proxy = self.proxy_listeners.is_some();
         let reports = self.data_plane.proxy_reports();
@@ -282,8 +300,9 @@ impl PreparedNode {
         let kubelet = knarr_kubelet::run(config, cri, cgroups, informers.clone(), shutdown.clone());
 
         let routes = async { routes.await.map_err(Fatal::from) };
+        // It has no task after a shutdown during its start.
         let exposure =
-            async { exposure.join_next().await.expect("it has a task")?.map_err(Fatal::from) };
+            async { exposure.join_next().await.transpose()?.transpose().map_err(Fatal::from) };
         let kubelet = async { kubelet.await.map_err(Fatal::from) };
 
         let host_network = knarr_host_network::run(
