@@ -34,14 +34,19 @@ const PROTOBUF: &[u8] = b"k8s\0";
 /// The prefix of CBOR, which upstream can use to store custom resources.
 const CBOR: &[u8] = b"\xd9\xd9\xf7";
 
-/// Refuses a value that cannot be decrypted, or that is in an unknown version of a built-in kind.
+/// Refuses a value that cannot be decrypted, is not JSON, or is in an unknown version of a built-in
+/// kind.
 pub fn readable(kind: &Kind, kv: &KeyValue) -> Result<(), Status> {
     let key = || String::from_utf8_lossy(&kv.key);
     if kv.value.starts_with(ENCRYPTED) {
         let why = format!("unable to transform key {:?}: no matching prefix found", key());
         return Err(Status::internal(why));
     }
-    if kind.custom || has_known_version(kind, &kv.value) {
+    let is_known = match kind.custom {
+        true => kv.value.trim_ascii_start().starts_with(b"{"),
+        false => has_known_version(kind, &kv.value),
+    };
+    if is_known {
         return Ok(());
     }
     let why = DecodedValue::of(&kv.value).map_or_else(|why| why, |read| read.unknown());

@@ -94,4 +94,4 @@ pub use request_labels::{RequestLabels, RequestLine};
 pub use response::{Body, Response};
 pub use takeover::{Report, Takeover, Tally, canonical, everything};
 pub use tunnel::TunnelOffer;
-pub use watch::{ObservedEvent, Selectable, SharingKey, WatchSpec, WatchStart};
+pub use watch::{ObservedEvent, Selectable, SharingKey, UnreadableChange, WatchSpec, WatchStart};

@@ -57,6 +57,16 @@ pub struct Selectable {
     fields: Option<Value>,
 }
 
+/// A change with a version that cannot be decrypted or decoded.
+#[derive(Clone, Debug)]
+pub struct UnreadableChange {
+    /// The revision at which it happened.
+    pub revision: Revision,
+    /// The error of the new version. `None` if only the old one is unreadable: the watch then ends
+    /// as expired, because a new list succeeds.
+    pub error: Option<Status>,
+}
+
 /// Equal for watches that send the same events for every change.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SharingKey {
@@ -199,22 +209,38 @@ impl WatchSpec {
         places.zip(objects).for_each(|(place, object)| *place = object);
     }
 
-    /// Without a selector, the old version of a changed object is not needed.
+    /// Without a selector, only a deletion needs the old version of its object.
+    fn needs_old_version(&self, event: &Event) -> bool {
+        event.new.is_none() || !self.filter.is_empty()
+    }
+
     fn filtered_versions<'e>(
         &self,
         event: &'e mut Event,
     ) -> impl Iterator<Item = &'e mut KeyValue> + use<'e> {
+        let is_old_seen = self.needs_old_version(event);
         let Event { old, new, .. } = event;
-        let is_old_seen = new.is_none() || !self.filter.is_empty();
         old.as_mut().filter(|_| is_old_seen).into_iter().chain(new.as_mut())
     }
 
-    /// The revision of the first event that deletes an unreadable object. The watch cannot say
-    /// which object that was, so it must end as expired.
-    pub fn unreadable_deletion(&self, events: &[Event]) -> Option<Revision> {
-        let is_unreadable = |kv: &KeyValue| readable(&self.kind, kv).is_err();
-        let mut deletions = events.iter().filter(|event| event.new.is_none());
-        Some(deletions.find(|event| event.old.as_ref().is_some_and(is_unreadable))?.revision)
+    /// Checks the objects from [`WatchSpec::stored`]. The watch must fail before its first event,
+    /// because a client takes an object that the initial events lack for deleted.
+    ///
+    /// # Errors
+    /// One cannot be decrypted or decoded.
+    pub fn check_initial(&self, stored: &[KeyValue]) -> Result<(), Status> {
+        stored.iter().try_for_each(|kv| readable(&self.kind, kv))
+    }
+
+    /// The first change that the watch cannot report. The watch must end before its revision.
+    pub fn first_unreadable(&self, events: &[Event]) -> Option<UnreadableChange> {
+        let error_of = |kv: &Option<KeyValue>| readable(&self.kind, kv.as_ref()?).err();
+        events.iter().find_map(|event| {
+            let error = error_of(&event.new);
+            let lacks_old = || self.needs_old_version(event) && error_of(&event.old).is_some();
+            (error.is_some() || lacks_old())
+                .then_some(UnreadableChange { revision: event.revision, error })
+        })
     }
 
     /// Decodes an object for [`WatchSpec::see`]. The result depends only on the kind and the value.
@@ -224,7 +250,8 @@ impl WatchSpec {
     }
 
     /// Maps a change to a watch event; `None` if the selector excludes it. An object that stops
-    /// matching is reported as deleted. `decode` is [`WatchSpec::decode`], or a cache of it.
+    /// matching is reported as deleted. `decode` is [`WatchSpec::decode`], or a cache of it. The
+    /// change must precede [`WatchSpec::first_unreadable`].
     pub fn see(
         &self,
         event: &Event,
@@ -311,7 +338,12 @@ impl WatchSpec {
     /// The end of a watch whose cursor fell out of the history.
     pub fn expired(&self, after: Revision, oldest: Revision) -> Bytes {
         let text = format!("too old resource version: {} ({})", after.0, oldest.0);
-        event_line("ERROR", &Status::new(Reason::Expired, text).to_json())
+        self.failed(&Status::new(Reason::Expired, text))
+    }
+
+    /// The ERROR event that ends a watch.
+    pub fn failed(&self, status: &Status) -> Bytes {
+        event_line("ERROR", &status.to_json())
     }
 }
 

@@ -122,6 +122,10 @@ impl EventSource for Watcher {
             }
             Err(WatcherEnd::Done) => Err(WatchError::Closed),
             Err(WatcherEnd::Expired { .. }) => Err(WatchError::Expired),
+            // As a remote client reports an ERROR event.
+            Err(WatcherEnd::Failed(status)) => {
+                Err(WatchError::Garbled(status.to_json().to_string()))
+            }
         }
     }
 }

@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::server::Server;
+use crate::watcher::has_raw_version;
 
 /// The most object bytes that are queued for one watch.
 const QUEUE_BYTES: usize = 4 << 20;
@@ -25,6 +26,9 @@ const QUEUE_BYTES: usize = 4 << 20;
 const INDEX_SPAN: u64 = 500_000;
 /// The interval at which an idle dispatcher advances its revision, for bookmarks.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// In place of the node of an unreadable object, whose changes go to every watch.
+const ANY_NODE: &str = "";
 
 /// The running dispatchers, by key prefix. Each stops with its last watch.
 #[derive(Default)]
@@ -149,6 +153,10 @@ async fn backfill(
 
 /// The distinct nodes of an object before and after a change.
 fn nodes_of(event: &Event) -> [Option<String>; 2] {
+    if has_raw_version(event) {
+        return [None, Some(ANY_NODE.to_owned())];
+    }
+
     let [old, new] = [&event.old, &event.new].map(|kv| node_name(&kv.as_ref()?.value));
     [old.filter(|old| Some(old) != new.as_ref()), new]
 }
@@ -161,8 +169,10 @@ impl State {
     ) {
         for (event, nodes) in events {
             for node in nodes.into_iter().flatten() {
-                for queue in self.queues.get_mut(&node).into_iter().flatten() {
-                    queue.push(event);
+                let push = |queue: &mut Queue| queue.push(event);
+                match node.as_str() {
+                    ANY_NODE => self.queues.values_mut().flatten().for_each(push),
+                    node => self.queues.get_mut(node).into_iter().flatten().for_each(push),
                 }
                 self.index.entry(node).or_default().push_back(event.revision);
             }
@@ -187,11 +197,15 @@ impl State {
             return None;
         }
 
-        let newest_first = self.index.get(node).into_iter().flatten().rev().copied();
-        let mut in_range: Vec<Revision> =
-            newest_first.skip_while(|it| *it > upto).take_while(|it| *it > after).collect();
+        let mut in_range = Vec::new();
+        for node in [node, ANY_NODE] {
+            let newest_first = self.index.get(node).into_iter().flatten().rev().copied();
+            in_range.extend(newest_first.skip_while(|it| *it > upto).take_while(|it| *it > after));
+        }
+
+        in_range.sort_unstable();
         in_range.dedup();
-        Some(in_range.into_iter().rev().collect())
+        Some(in_range.into())
     }
 
     fn queue(&mut self, node: &str, notify: &Arc<Notify>) -> &mut Queue {

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::server::Server;
+use crate::watcher::has_raw_version;
 
 /// Capacity of the log. A joining node adds three events.
 const MAX_EVENTS: usize = if cfg!(test) { 2 * PAGE } else { 16_384 };
@@ -301,6 +302,10 @@ impl ProjectedWatch {
     pub(crate) async fn next(&mut self, server: &Server) -> Result<Vec<Event>, WatchError> {
         loop {
             match self.read_log() {
+                // The key of a version that the log has encrypted may have arrived since.
+                Some(events) if events.iter().any(has_raw_version) => {
+                    return Ok(server.event_cache.projections.project_events(server, events));
+                }
                 Some(events) if !events.is_empty() => return Ok(events),
                 Some(_) => {}
                 None if self.log.borrow().can_reach(self.cursor) => {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::poll_immediate;
 use knarr_api_core::Status;
-use knarr_apiserver_core::{ObservedEvent, WatchSpec, WatchStart, coalesce};
+use knarr_apiserver_core::{ObservedEvent, UnreadableChange, WatchSpec, WatchStart, coalesce};
 use knarr_flowcontrol_core::Flow;
 use knarr_mvcc_core::{Event, KeyValue, RangeEnd, Revision};
 use knarr_schema_core::Schema;
@@ -40,7 +40,7 @@ const READ_AHEAD_EVENTS: usize = 256;
 const READ_AHEAD_BYTES: usize = 4 << 20;
 
 /// Why a watch ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatcherEnd {
     /// The watch timed out, or the server is shutting down.
     Done,
@@ -51,6 +51,8 @@ pub enum WatcherEnd {
         /// The oldest available revision.
         oldest: Revision,
     },
+    /// An object cannot be decrypted, decoded or converted. The watch has not passed it.
+    Failed(Status),
 }
 
 /// The next item of a watch.
@@ -247,6 +249,7 @@ impl Watcher {
         let revision = ctx.snapshot.revision();
         let stored = self.spec.stored(&ctx.snapshot, &ctx.views);
         drop(ctx);
+        self.spec.check_initial(&stored).map_err(WatcherEnd::Failed)?;
 
         let projections = &self.server.event_cache.projections;
         if self.spec.is_projected {
@@ -400,8 +403,11 @@ impl Watcher {
 
     /// The ERROR event in JSON, if the watch ended with one.
     pub(crate) fn error_event(&self, end: WatcherEnd) -> Option<Bytes> {
-        let WatcherEnd::Expired { after, oldest } = end else { return None };
-        Some(self.spec.expired(after, oldest))
+        match end {
+            WatcherEnd::Done => None,
+            WatcherEnd::Expired { after, oldest } => Some(self.spec.expired(after, oldest)),
+            WatcherEnd::Failed(status) => Some(self.spec.failed(&status)),
+        }
     }
 
     /// Encodes an item for the wire into `out`, and returns its size.
@@ -458,28 +464,41 @@ async fn served(
             %why,
             "failed to convert a custom resource; ending the watch"
         );
-        WatcherEnd::Done
+        // The kind is no longer served, which the client learns from its next request.
+        if why.code == 404 { WatcherEnd::Done } else { WatcherEnd::Failed(why) }
     })
 }
 
-/// Takes decrypted changes, and returns the events that a watch sends for them. Cancel safe: the
-/// changes stay until it returns.
+/// Takes decrypted changes, and returns the events that a watch sends for them. An unreadable
+/// change stays with those after it, and fails the next call. Cancel safe: the changes stay until
+/// it returns.
 pub(crate) async fn observe(
     server: &Arc<Server>,
     spec: &WatchSpec,
     changes: &mut Vec<Event>,
 ) -> Result<Vec<ObservedEvent>, WatcherEnd> {
-    if let Some(oldest) = spec.unreadable_deletion(changes) {
-        return Err(WatcherEnd::Expired { after: Revision(oldest.0 - 1), oldest });
+    let mut readable = changes.len();
+    if let Some(UnreadableChange { revision, error }) = spec.first_unreadable(changes) {
+        readable = changes.partition_point(|change| change.revision < revision);
+        if readable == 0 {
+            let expired = WatcherEnd::Expired { after: revision.previous(), oldest: revision };
+            return Err(error.map_or(expired, WatcherEnd::Failed));
+        }
     }
 
-    let objects = served(server, spec, spec.extract_objects(changes)).await?;
-    spec.restore_objects(changes, objects);
+    let objects = served(server, spec, spec.extract_objects(&mut changes[..readable])).await?;
+    spec.restore_objects(&mut changes[..readable], objects);
 
-    let seen = std::mem::take(changes).into_iter().filter_map(|change| {
+    let rest = changes.split_off(readable);
+    let seen = std::mem::replace(changes, rest).into_iter().filter_map(|change| {
         spec.see(&change, |stored| server.event_cache.selectable(spec, change.revision, stored))
     });
     Ok(seen.collect())
+}
+
+/// Whether decryption or conversion has left a version of a change as other bytes than JSON.
+pub(crate) fn has_raw_version(change: &Event) -> bool {
+    change.old.iter().chain(&change.new).any(|kv| !kv.value.starts_with(b"{"))
 }
 
 /// The first time in the future that is a whole number of bookmark intervals after `origin`.

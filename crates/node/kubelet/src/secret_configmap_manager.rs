@@ -150,14 +150,14 @@ async fn follow_one(
 ) {
     let mut exists = false;
     while let Ok(item) = stream.next().await {
-        known.observe(&item);
-        match item {
+        match &item {
             StreamItem::Event { event: EventType::Deleted, .. } => {
                 publish(send, CachedObject::Absent)
             }
             StreamItem::Event { object, .. } => {
                 exists = true;
-                let object: Value = serde_json::from_slice(&object).unwrap_or_default();
+                // The cached version stays: an empty one would empty the Pods' volumes.
+                let Ok(object) = serde_json::from_slice::<Value>(object) else { return };
                 let immutable = object["immutable"] == true;
                 publish(send, CachedObject::Here(Arc::new(object)));
                 if immutable {
@@ -170,6 +170,7 @@ async fn follow_one(
             }
             StreamItem::Bookmark { .. } => {}
         }
+        known.observe(&item);
     }
 }
 

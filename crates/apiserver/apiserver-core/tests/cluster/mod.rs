@@ -608,6 +608,10 @@ impl Cluster {
             WatchStart::After(revision) => revision,
             WatchStart::Initial => {
                 let stored = spec.stored(&self.keyspace.snapshot(), &self.views);
+                if let Err(status) = spec.check_initial(&stored) {
+                    out.push(spec.failed(&status));
+                    return String::from_utf8(out.concat()).unwrap();
+                }
                 for seen in spec.select(self.served(&spec, stored)) {
                     spec.encode(&seen, self.now, &mut out);
                     spec.event_sent();
@@ -644,12 +648,23 @@ impl Cluster {
         let history = self.keyspace.get().events(&spec.range, after, upto, usize::MAX);
         match history {
             Ok(mut batch) => {
+                let unreadable = spec.first_unreadable(&batch.events);
+                if let Some(change) = &unreadable {
+                    batch.events.retain(|event| event.revision < change.revision);
+                }
+
                 let objects = spec.extract_objects(&mut batch.events);
                 let objects = self.served(&spec, objects);
                 spec.restore_objects(&mut batch.events, objects);
                 let see = |event| spec.see(event, |stored| spec.decode(stored).into());
                 for seen in batch.events.iter().filter_map(see) {
                     spec.encode(&seen, self.now, &mut out);
+                }
+
+                if let Some(change) = unreadable {
+                    let expired = || spec.expired(change.revision.previous(), change.revision);
+                    out.push(change.error.as_ref().map_or_else(expired, |it| spec.failed(it)));
+                    return String::from_utf8(out.concat()).unwrap();
                 }
             }
             Err(compacted) => out.push(spec.expired(after, compacted.oldest)),

@@ -238,14 +238,9 @@ fn trimmed_index_does_not_answer_for_older_revisions() {
 #[tokio::test]
 async fn watch_expires_when_an_undecryptable_object_is_deleted() {
     let server = test_server::start(&["x"]).await;
-    let put = Op::Put {
-        key: "/registry/secrets/x/lost".into(),
-        value: "k8s:enc:aesgcm:v1:lost:?".into(),
-        lease: LeaseId(0),
-    };
-    let stored = server.store().txn(Txn { success: vec![put], ..Txn::default() }).await.unwrap();
+    let stored = store_undecryptable(&server, "/registry/secrets/x/lost").await;
 
-    let from = format!("resourceVersion={}", stored.revision.0);
+    let from = format!("resourceVersion={}", stored.0);
     let mut secrets = watch(&server, "/api/v1/secrets", &from).await;
 
     let admin = Credential::Component(User::new("admin", &["system:masters"]));
@@ -255,6 +250,47 @@ async fn watch_expires_when_an_undecryptable_object_is_deleted() {
 
     let end = secrets.next().await;
     assert!(matches!(end, Err(WatcherEnd::Expired { .. })), "{end:?}");
+}
+
+/// Upstream's etcd3 watcher ends with an InternalError at a value that it cannot transform.
+#[tokio::test]
+async fn watches_fail_at_an_undecryptable_object_after_the_earlier_events() {
+    let server = test_server::start(&["x"]).await;
+    let from = format!("resourceVersion={}", server.store().durable().0);
+    let selectors = ["", "labelSelector=!x", &on("a")].map(|it| format!("{from}&{it}"));
+
+    // These have begun before the write, and the others read it as a backlog.
+    let mut watchers = Vec::new();
+    for query in &selectors {
+        let mut watcher = watch(&server, "/api/v1/pods", query).await;
+        watcher.begin().await.unwrap();
+        watchers.push(watcher);
+    }
+
+    server.create(&pod("x", "readable", "a")).await;
+    store_undecryptable(&server, "/registry/pods/x/new").await;
+    server.create(&pod("x", "later", "a")).await;
+    for query in &selectors {
+        watchers.push(watch(&server, "/api/v1/pods", query).await);
+    }
+
+    for mut watcher in watchers {
+        let first = watcher.next().await;
+        assert!(matches!(&first, Ok(Next::Seen(it)) if it.event == EventType::Added), "{first:?}");
+        let end = watcher.next().await;
+        assert!(matches!(&end, Err(WatcherEnd::Failed(it)) if it.code == 500), "{end:?}");
+    }
+
+    for query in ["", "labelSelector=!x", &on("a")] {
+        let end = watch(&server, "/api/v1/pods", query).await.next().await;
+        assert!(matches!(end, Err(WatcherEnd::Failed(_))), "{query}: {end:?}");
+    }
+}
+
+async fn store_undecryptable(server: &Server, key: &'static str) -> Revision {
+    let value = "k8s:enc:aesgcm:v1:lost:?".into();
+    let success = vec![Op::Put { key: key.into(), value, lease: LeaseId(0) }];
+    server.store().txn(Txn { success, ..Txn::default() }).await.unwrap().revision
 }
 
 #[tokio::test]

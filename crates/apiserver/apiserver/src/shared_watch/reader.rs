@@ -83,6 +83,10 @@ impl Reader {
             coalesce_updates(&mut changes);
         }
         let observed = observe(&self.server, &self.spec, &mut changes).await.ok()?;
+        // The log must not pass an unreadable change.
+        if !changes.is_empty() {
+            return None;
+        }
 
         let schema = self.server.views().schema.clone();
         let mut entries = Vec::from_iter(observed.iter().map(|seen| {
