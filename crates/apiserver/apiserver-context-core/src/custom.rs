@@ -24,7 +24,7 @@ use crate::conversion_webhook::convert;
 use crate::exchange::Exchange;
 use crate::object::{text, tree, tree_at};
 
-const DEFINITIONS: GroupResource<'_> =
+pub(crate) const DEFINITIONS: GroupResource<'_> =
     GroupResource { group: "apiextensions.k8s.io", resource: "customresourcedefinitions" };
 
 /// A stored object after local conversion.

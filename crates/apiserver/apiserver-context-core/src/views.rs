@@ -7,8 +7,8 @@
 //!
 //! To add one, add a field, and an entry in [`SOURCES`] for each resource it is derived from.
 
-use alloc::collections::BTreeMap;
-use alloc::string::String;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
@@ -23,6 +23,7 @@ use knarr_schema_core::Schema;
 use crate::api_services::ApiServices;
 use crate::convert::served_builtin;
 use crate::crd::{Declared, declared_by};
+use crate::custom::DEFINITIONS;
 use crate::default_roles;
 use crate::dynamic_admission::mutations::Mutations;
 use crate::dynamic_admission::policy::Policies;
@@ -42,6 +43,9 @@ const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
 /// A list reads indexed keys without yielding, so with more matches it scans.
 const MAX_INDEXED_KEYS: usize = 5000;
 
+/// How many encrypted objects [`Views::can_decrypt_more`] tries. A KMS may be slow to fail.
+const DECRYPTION_SAMPLE: usize = 8;
+
 /// Applies an object's change to a view.
 type Put = fn(&mut Views, &Kind, ObjectKey, &Change);
 
@@ -51,10 +55,7 @@ const SOURCES: &[(GroupResource<'_>, Put)] = &[
     (GroupResource { group: rbac::GROUP, resource: "clusterroles" }, Views::put_rbac),
     (GroupResource { group: rbac::GROUP, resource: "rolebindings" }, Views::put_rbac),
     (GroupResource { group: rbac::GROUP, resource: "clusterrolebindings" }, Views::put_rbac),
-    (
-        GroupResource { group: "apiextensions.k8s.io", resource: "customresourcedefinitions" },
-        Views::put_definition,
-    ),
+    (DEFINITIONS, Views::put_definition),
     (GroupResource { group: "", resource: "pods" }, Views::put_pod),
     (GroupResource { group: "", resource: "events" }, |views, kind, object, change| {
         let key = kind.key(&object).into();
@@ -158,6 +159,8 @@ pub struct Views {
     lacks_policies: bool,
     /// Whether a Pod could not be decrypted, so that its node is unknown.
     lacks_pods: bool,
+    /// The storage keys of the objects that are missing because they could not be decrypted.
+    undecrypted: Arc<BTreeSet<Bytes>>,
     /// Built-in and custom kinds.
     pub catalog: Arc<Catalog>,
     /// The types behind them.
@@ -214,6 +217,7 @@ impl Views {
             undeclared: false,
             lacks_policies: false,
             lacks_pods: false,
+            undecrypted: Arc::default(),
             catalog,
             schema,
             rbac: Arc::default(),
@@ -249,6 +253,25 @@ impl Views {
         !self.lacks_policies
     }
 
+    /// Whether an object that could not be decrypted now can, so that [`Self::rebuild`] would add
+    /// it. It tries a sample, which `seed` picks.
+    pub fn can_decrypt_more(&self, snapshot: &Snapshot, seed: usize) -> bool {
+        let count = self.undecrypted.len();
+        let keys = self.undecrypted.iter().cycle().skip(seed % count.max(1));
+        let mut sample = keys.take(count.min(DECRYPTION_SAMPLE));
+        sample.any(|key| {
+            let stored = snapshot.first(&KeyRange::single(key.clone()));
+            stored.is_some_and(|kv| !kv.value.starts_with(MARK))
+        })
+    }
+
+    /// Whether a resource is missing from the catalog because its CRD could not be decrypted.
+    pub fn lacks_definition(&self, resource: GroupResource<'_>) -> bool {
+        let Some(kind) = self.catalog.preferred(DEFINITIONS) else { return false };
+        let key = kind.key(&ObjectKey::new("", resource.to_string()));
+        self.undecrypted.contains(key.as_bytes())
+    }
+
     /// Advances the views to the snapshot's revision, rebuilding them if the history in between is
     /// gone.
     pub fn advance(&mut self, snapshot: &Snapshot) {
@@ -257,7 +280,7 @@ impl Views {
             if is_first_load {
                 for kv in snapshot.all(range) {
                     let revision = kv.mod_revision;
-                    self.note_undecryptable_policy(kind, Some(&kv.value));
+                    self.note_decryption(kind, &kv.key, Some(&kv.value));
                     let change = Change { old: None, new: Some(kv.value), revision };
                     put(self, kind, key_of(kind, &kv.key), &change);
                 }
@@ -270,7 +293,7 @@ impl Views {
             for Event { key, old, new, revision, .. } in events {
                 let old = old.map(|kv| kv.value);
                 let new = new.map(|kv| kv.value);
-                self.note_undecryptable_policy(kind, new.as_deref());
+                self.note_decryption(kind, &key, new.as_deref());
                 put(self, kind, key_of(kind, &key), &Change { old, new, revision });
             }
         }
@@ -281,9 +304,15 @@ impl Views {
         self.revision = snapshot.revision();
     }
 
-    fn note_undecryptable_policy(&mut self, kind: &Kind, stored: Option<&[u8]>) {
+    fn note_decryption(&mut self, kind: &Kind, key: &Bytes, stored: Option<&[u8]>) {
         let is_unreadable = stored.is_some_and(|stored| stored.starts_with(MARK));
         self.lacks_policies |= kind.group == ADMISSION && is_unreadable;
+
+        if is_unreadable {
+            Arc::make_mut(&mut self.undecrypted).insert(key.clone());
+        } else if self.undecrypted.contains(key) {
+            Arc::make_mut(&mut self.undecrypted).remove(key);
+        }
     }
 
     /// Rebuilds the views from the snapshot, dropping deleted objects.
@@ -291,6 +320,7 @@ impl Views {
         self.revision = Revision(0);
         self.lacks_policies = false;
         self.lacks_pods = false;
+        self.undecrypted = Arc::default();
         self.rbac = Arc::default();
         self.placement = Arc::default();
         self.fields = Arc::default();

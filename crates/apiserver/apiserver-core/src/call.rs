@@ -6,8 +6,9 @@
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::String;
+use core::sync::atomic::Ordering;
 
-use knarr_api_core::{Kind, Method, Reason, Status};
+use knarr_api_core::{GroupResource, Kind, Method, Reason, Status};
 use knarr_apiserver_context_core::default_roles::is_controller;
 use knarr_apiserver_context_core::proxy::{TUNNEL_PATH, WATCH_STREAM_PATH};
 use knarr_apiserver_context_core::rbac::Attributes;
@@ -76,7 +77,7 @@ async fn handle_request(
     for _ in 0..MAX_ROUNDS {
         let answer = authorize_and_dispatch(exchange, request, info.clone(), &user).await;
         if !exchange.resolve_verdicts().await {
-            return answer;
+            return unless_falsely_absent(exchange, &info, answer);
         }
     }
     Err(Status::internal("authorization checks changed on every attempt"))
@@ -131,6 +132,27 @@ async fn resolve_impersonation(
         exchange.set_author(author.encode());
     }
     Ok(impersonated.unwrap_or(user))
+}
+
+/// Turns a 404 into an internal error if the request depends on an object that cannot be decrypted.
+/// Clients take a 404 for a deletion, and delete what the object owns.
+fn unless_falsely_absent(
+    exchange: &Exchange,
+    info: &RequestInfo,
+    answer: Result<Response, Status>,
+) -> Result<Response, Status> {
+    if answer.as_ref().map_or_else(|status| status.code, |response| response.code) != 404 {
+        return answer;
+    }
+
+    let ctx = exchange.context();
+    let resource = GroupResource { group: &info.group, resource: &info.resource };
+    if ctx.snapshot.unreadable.load(Ordering::Relaxed) || ctx.views.lacks_definition(resource) {
+        return Err(Status::internal(
+            "a stored object that this request needs cannot be decrypted",
+        ));
+    }
+    answer
 }
 
 /// Authorizes a request and dispatches it.

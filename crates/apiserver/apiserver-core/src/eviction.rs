@@ -39,6 +39,7 @@ pub(crate) fn charge_budget(ctx: &Context, pod: &Value) -> Result<Option<Charge>
     };
 
     let stored = ctx.snapshot.prefix(&kind.namespace_prefix(namespace));
+    stored.iter().try_for_each(|kv| stored::readable(kind, kv))?;
     let budgets = stored.into_iter().filter_map(|kv| Some((tree(&kv.value).ok()?, kv)));
     let mut matching = budgets.filter(|(budget, _)| selects(budget));
     let Some((mut budget, kv)) = matching.next() else { return Ok(None) };

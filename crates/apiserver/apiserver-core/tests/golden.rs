@@ -347,6 +347,7 @@ golden! {
     watches
     webhooks
     unreadable => undecryptable_policy_blocks_writes
+    unreadable_absence => undecryptable_object_is_never_reported_as_absent
     unsafe_delete => undecryptable_object_is_deleted_only_by_an_explicit_authorized_request
     devices
     upstream => validation_matches_upstream

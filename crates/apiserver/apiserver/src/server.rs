@@ -53,8 +53,8 @@ use crate::yaml;
 /// Upstream's `--max-requests-inflight` and `--max-mutating-requests-inflight`.
 const MAX_REQUESTS_INFLIGHT: u32 = 400 + 200;
 
-/// The retry interval for webhooks and policies that could not be decrypted.
-const POLICY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The retry interval for the objects of the views that could not be decrypted.
+const VIEWS_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The poll interval of a request that waits for another write.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -239,19 +239,21 @@ impl Server {
             tokio::spawn(crate::quorum::probe(Arc::downgrade(&server)));
         }
         if may_be_unreadable {
-            tokio::spawn(Self::find_policies(Arc::downgrade(&server)));
+            tokio::spawn(Self::complete_views(Arc::downgrade(&server)));
         }
         Ok(server)
     }
 
-    /// Retries loading webhooks and policies until they can be decrypted.
-    async fn find_policies(server: Weak<Self>) {
+    /// Retries loading policies, roles, CRDs and the like until they can be decrypted.
+    async fn complete_views(server: Weak<Self>) {
         loop {
-            tokio::time::sleep(POLICY_RETRY_INTERVAL).await;
+            tokio::time::sleep(VIEWS_RETRY_INTERVAL).await;
             let Some(server) = server.upgrade() else { return };
-            if !server.views().has_all_policies() {
-                let snapshot = server.snapshot();
-                server.change_views(|views| views.rebuild(&snapshot));
+            let views = server.views();
+            if !views.has_all_policies()
+                || views.can_decrypt_more(&server.snapshot(), random() as usize)
+            {
+                server.change_views(|views| views.rebuild(&server.snapshot()));
             }
         }
     }
