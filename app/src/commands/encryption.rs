@@ -14,6 +14,7 @@ use knarr_client::discovery::{self, Served};
 use knarr_client::{Client, PatchType};
 use knarr_components::storage::random_bytes;
 use knarr_config::storage::own_encryption_file;
+use knarr_diagnosis_core::server_status::{MISSING_KEY, NAME, NAMESPACE};
 use knarr_encryption_core::{Configuration, rotation};
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
@@ -86,7 +87,7 @@ pub(crate) async fn run(flags: EncryptionFlags) -> Result<(), Fatal> {
                 );
             }
             keys.wait_for_servers(Duration::ZERO, "status").await?;
-            println!("All running servers have loaded this configuration.");
+            println!("All ready servers have loaded this configuration.");
             keys.warn_of_absent().await
         }
         EncryptionCommand::Rotate(keys) => keys.open()?.rotate().await,
@@ -149,7 +150,23 @@ impl Keys {
             let file = self.file.display();
             println!("warning: member {member} is down or behind: make sure that it has {file}");
         }
+        for server in self.servers_without_key().await? {
+            let file = self.file.display();
+            println!("warning: server {server} lacks a key and is not ready: copy {file} to it");
+        }
         Ok(())
+    }
+
+    /// The servers that [`Self::wait_for_servers`] misses, because they have left the Service.
+    async fn servers_without_key(&self) -> Result<Vec<String>, Fatal> {
+        let path = format!("/api/v1/namespaces/{NAMESPACE}/configmaps/{NAME}");
+        let status = match discovery::get(&self.cluster.client, &path).await {
+            Err(error) if error.is(Reason::NotFound) => return Ok(Vec::new()),
+            status => status?,
+        };
+
+        let entries = status["data"].as_object().into_iter().flatten();
+        Ok(entries.filter_map(|(key, _)| Some(key.strip_prefix(MISSING_KEY)?.to_owned())).collect())
     }
 
     /// Refuses to proceed while a member is down, as it may still encrypt with an old key.

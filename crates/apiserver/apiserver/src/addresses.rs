@@ -32,12 +32,14 @@ impl Server {
         let Some(address) = self.reachable_address() else { return };
 
         let mut lease = None;
+        let mut missing_key = self.missing_key();
         while !*drain.borrow() {
             if let Err(error) = self.announce(address, &mut lease).await {
                 warn!(%error, "failed to renew this server's endpoint lease");
             }
             tokio::select! {
                 () = sleep(RENEW) => {}
+                Ok(()) = missing_key.changed() => {}
                 _ = drain.wait_for(|drain| *drain) => {}
             }
         }
@@ -62,6 +64,13 @@ impl Server {
         address: IpAddr,
         held: &mut Option<LeaseId>,
     ) -> Result<(), StoreError> {
+        if self.lacks_key() {
+            return match held.take() {
+                Some(lease) => self.store().lease_revoke(lease).await.map(drop),
+                None => Ok(()),
+            };
+        }
+
         // The leader renews a lease without this server's disk, so a renewal proves no health.
         self.store().check_health().await?;
 

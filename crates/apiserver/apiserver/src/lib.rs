@@ -24,6 +24,7 @@ mod identity_lease;
 mod in_process;
 mod inflight;
 mod metrics;
+mod missing_keys;
 mod multiplex;
 mod node_watch;
 mod nodes;

@@ -5,6 +5,7 @@ use knarr_apiserver_core::{Body, Response};
 use knarr_metrics::zpages::{Component, ZPage};
 use knarr_metrics::{CONTENT_TYPE, health_checked, slis_page, zpage};
 
+use crate::missing_keys::MISSING_KEY;
 use crate::server::Server;
 
 impl Server {
@@ -47,12 +48,18 @@ impl Server {
     fn health_page(&self, path: &str) -> Response {
         // As upstream. envtest starts its tests when `/healthz` succeeds.
         let needs_bootstrap = path == "healthz" || path.starts_with("readyz");
-        let is_healthy = !needs_bootstrap || self.is_ready();
-        health_checked(path, is_healthy);
-        if is_healthy {
-            Response::text(200, "ok")
+        let failure = if needs_bootstrap && !self.is_ready() {
+            Some("[-]poststarthook/bootstrap failed: not finished\n".to_owned())
+        } else if path.starts_with("readyz") && self.lacks_key() {
+            Some(format!("[-]encryption-keys failed: {MISSING_KEY}\n"))
         } else {
-            Response::text(500, "[-]poststarthook/bootstrap failed: not finished\n")
+            None
+        };
+
+        health_checked(path, failure.is_none());
+        match failure {
+            None => Response::text(200, "ok"),
+            Some(failure) => Response::text(500, failure),
         }
     }
 }

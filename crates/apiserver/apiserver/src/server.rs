@@ -14,8 +14,8 @@ use jiff::Timestamp;
 use knarr_api_core::{Kind, Reason, Status};
 use knarr_apiserver_core::cluster_version::Losses;
 use knarr_apiserver_core::{
-    Access, Answer, Ask, Body, Call, Config, Content, Context, Credential, Method, Request,
-    RequestLine, Response, Snapshot, Step, User, Verdicts, Views, WatchSpec,
+    Access, Answer, Ask, Body, Call, Config, Content, Context, Credential, Method, MissingKeys,
+    Request, RequestLine, Response, Snapshot, Step, User, Verdicts, Views, WatchSpec,
 };
 use knarr_audit_core::Trail;
 use knarr_client::frames;
@@ -121,6 +121,8 @@ pub struct Server {
     pub(crate) ready: AtomicBool,
     /// Whether the store has been without quorum for a while.
     pub(crate) is_cut_off: watch::Sender<bool>,
+    /// See [`Server::missing_key`].
+    pub(crate) object_without_key: watch::Sender<Option<String>>,
     pub(crate) sites: Option<Page>,
     /// `/settings`. It is set when the controllers and the scheduler start in this process.
     pub settings: OnceLock<knarr_json_core::Value>,
@@ -197,7 +199,6 @@ impl Server {
         let audit = config.audit.map(|config| Audit::new(config, audit_counts.clone()));
         let access = AccessControl::new(config.pipeline, config.authentication, None)?;
         let features = access.config.features;
-        let may_be_unreadable = encryption.is_some();
         let mut views = Views::with_features(Schema::enabled(features), features);
         if access.config.serves_local_storage() {
             views = views.with_local_storage();
@@ -210,6 +211,7 @@ impl Server {
             tokens,
             ready: AtomicBool::new(false),
             is_cut_off: watch::Sender::new(false),
+            object_without_key: watch::Sender::new(None),
             sites: config.sites,
             settings: OnceLock::new(),
             documents: Documents::default(),
@@ -238,7 +240,11 @@ impl Server {
         if server.store.group().is_some() {
             tokio::spawn(crate::quorum::probe(Arc::downgrade(&server)));
         }
-        if may_be_unreadable {
+        if server.store.is_shared() {
+            let missing = MissingKeys::after(server.store.durable());
+            tokio::spawn(crate::missing_keys::check(Arc::downgrade(&server), missing));
+        }
+        if server.encryption.is_some() {
             tokio::spawn(Self::complete_views(Arc::downgrade(&server)));
         }
         Ok(server)
@@ -644,10 +650,11 @@ impl Server {
     /// Encrypts the values of a transaction that bypasses the pipeline.
     ///
     /// # Errors
-    /// A provider failed; the transaction must not be written.
+    /// A provider failed, or the key is outdated; the transaction must not be written.
     pub fn encrypt_txn(&self, txn: &mut Txn) -> Result<(), StoreError> {
         let sealed = self.encryption.as_ref().map_or(Ok(()), |encryption| encryption.seal(txn));
-        sealed.map_err(|why| StoreError::Encryption(why.into()))
+        let checked = sealed.and_then(|()| self.check_key_is_current(txn));
+        checked.map_err(|why| StoreError::Encryption(why.into()))
     }
 
     /// Decrypts a stored value. One that cannot be decrypted stays as it is. May block on a KMS.

@@ -257,6 +257,13 @@ impl Provider {
         }
     }
 
+    /// Whether it has a key, or is a KMS, with the name that an encrypted value carries.
+    pub fn has_key_of(&self, value: &[u8]) -> bool {
+        let Some(rest) = value.strip_prefix(self.prefix().as_bytes()) else { return false };
+        let is_named = |key: &Key| rest.starts_with(format!("{}:", key.name).as_bytes());
+        matches!(self, Self::Kms(_)) || self.keys().iter().any(is_named)
+    }
+
     /// The prefix of the values that it encrypts.
     pub fn prefix(&self) -> String {
         match self {
@@ -310,6 +317,27 @@ mod tests {
             resources.replace("KEY", KEY)
         );
         Configuration::read(&serde_saphyr::from_str::<knarr_json_core::Value>(&text).unwrap())
+    }
+
+    #[test]
+    fn key_of_a_value_is_found_by_provider_and_name() {
+        let rules = read(
+            "[{resources: [secrets], providers: [{secretbox: {keys: [KEY]}}, {identity: {}},
+               {kms: {apiVersion: v2, name: vault, endpoint: 'unix:///s'}}]}]",
+        )
+        .unwrap();
+
+        for (value, expected) in [
+            ("k8s:enc:secretbox:v1:a:?", true),
+            ("k8s:enc:secretbox:v1:ab:?", false),
+            ("k8s:enc:aesgcm:v1:a:?", false),
+            ("k8s:enc:kms:v2:vault:?", true),
+            ("k8s:enc:kms:v2:other:?", false),
+        ] {
+            let providers = rules.providers("", "secrets");
+            let has_key = providers.iter().any(|it| it.has_key_of(value.as_bytes()));
+            assert_eq!(has_key, expected, "{value}");
+        }
     }
 
     #[test]

@@ -116,8 +116,12 @@ impl Remote {
             crate::metrics::record(&server.url, method, code, began);
 
             let is_unavailable = code == Some(StatusCode::SERVICE_UNAVAILABLE.as_u16());
-            let should_fail_over = if is_unavailable && server.server_count > 1 {
-                // A 503 to a read may come from an aggregated API, where a failover does not help.
+            // A server that lacks an encryption key fails the reads that need it.
+            let is_failed_read =
+                method == Method::Get && code == Some(StatusCode::INTERNAL_SERVER_ERROR.as_u16());
+            let should_fail_over = if (is_unavailable || is_failed_read) && server.server_count > 1
+            {
+                // A read may fail because of an aggregated API, where a failover does not help.
                 method != Method::Get || !self.is_ready(&server).await
             } else {
                 answer.is_err()

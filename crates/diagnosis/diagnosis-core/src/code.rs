@@ -126,6 +126,7 @@ codes! {
         DriverMissing "A driver is not running",
         DuplicateAutoscaler "Two autoscalers have one target",
         DuplicatePath "Two Ingresses have one path",
+        EncryptionKeyMissing "A server lacks an encryption key",
         EntrypointReplaced "command or args replaces the image's program",
         ErrorResponses "Requests get a 5xx status",
         Evicted "A Pod was evicted",

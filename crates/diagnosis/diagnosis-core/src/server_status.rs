@@ -1,5 +1,5 @@
 //! Reports what the servers publish in one ConfigMap: failing scheduled backups, a restored copy
-//! that holds back, and incomplete migrations of the store.
+//! that holds back, incomplete migrations of the store, and missing encryption keys.
 
 use alloc::format;
 use alloc::string::String;
@@ -20,12 +20,19 @@ pub const ORIGINAL: &str = "original";
 pub const MIGRATION: &str = "migration";
 /// The key with the writes of a migration that were refused. The administrator removes it.
 pub const UNMIGRATED: &str = "unmigrated";
+/// Followed by a server's name: the key with an object whose encryption key that server lacks.
+pub const MISSING_KEY: &str = "missing-key.";
 const FAILURE: &str = "failure.";
 
 /// The key with the failure of a server's last scheduled backup.
 pub fn failure_key(server: &str) -> String {
+    key_of_server(FAILURE, server)
+}
+
+/// The key with this prefix for one server.
+pub fn key_of_server(prefix: &str, server: &str) -> String {
     let allowed = |c: char| if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' };
-    FAILURE.chars().chain(server.chars().map(allowed).take(200)).collect()
+    prefix.chars().chain(server.chars().map(allowed).take(200)).collect()
 }
 
 /// A finding for each key; none if the ConfigMap is absent, or may not be read.
@@ -38,7 +45,10 @@ pub(crate) fn problems(cluster: &Snapshot) -> Vec<Finding> {
         ORIGINAL => Some(restored_copy(text)),
         MIGRATION => Some(incomplete_migration(text)),
         UNMIGRATED => Some(unmigrated_objects(text)),
-        _ => Some(failure(key.strip_prefix(FAILURE)?, text)),
+        _ => match key.strip_prefix(MISSING_KEY) {
+            Some(server) => Some(missing_key(server, text)),
+            None => Some(failure(key.strip_prefix(FAILURE)?, text)),
+        },
     });
     findings.map(|finding| finding.about(status.reference())).collect()
 }
@@ -66,6 +76,14 @@ fn unmigrated_objects(refusals: &str) -> Finding {
     Finding::new(Code::MigrationIncomplete, refusals).remedy(format!(
         "apply the patches in the servers' logs with `kubectl patch`, and then remove the key \
          {UNMIGRATED} from the ConfigMap"
+    ))
+}
+
+fn missing_key(server: &str, object: &str) -> Finding {
+    let text = format!("server {server} is not ready: it lacks the key that encrypts {object}");
+    Finding::new(Code::EncryptionKeyMissing, text).remedy(format!(
+        "copy the encryption configuration from another server to it; if it no longer exists, \
+         remove the key {MISSING_KEY}{server} from the ConfigMap"
     ))
 }
 

@@ -21,6 +21,7 @@ use knarr_backup::timetable::{Scope, Timetable};
 use knarr_backup::volumes::are_nodes_running;
 use knarr_backup::warnings::{Reason, Warnings};
 use knarr_config::backup::BackupSchedule;
+use knarr_diagnosis_core::server_status::failure_key;
 use knarr_metrics::apiserver::knarr_backup_failures_total as FAILURES;
 use knarr_metrics::apiserver::knarr_backup_last_success_timestamp_seconds as LAST;
 use knarr_metrics::apiserver::knarr_backup_last_warnings as WARNINGS;
@@ -71,7 +72,7 @@ pub(super) fn start(
 
     let (failure, failures) = watch::channel(None);
     let client = bootstrap_client(server.clone());
-    let publish = server_status::publish_failures(client, config.server.clone(), failures);
+    let publish = server_status::publish_failures(client, failure_key(&config.server), failures);
     tokio::spawn(process::unless_shutdown(shutdown, publish));
     thread::spawn(move || Runner { config, is_held, failure }.run());
 }

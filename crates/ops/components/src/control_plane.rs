@@ -505,6 +505,10 @@ async fn start_reconcilers(
     tasks.spawn(server.clone().maintain_identity(config.host_name.clone(), shutdown.clone()));
     if server.store().is_shared() {
         tasks.spawn(server.clone().stay_announced(shutdown.clone()));
+
+        let client = bootstrap_client(server.clone());
+        let publish = missed_rotation::publish_missing_key(server, client, &config.host_name);
+        tokio::spawn(process::unless_shutdown(shutdown.clone(), publish));
     }
     tasks.spawn(server.clone().check_api_services(shutdown.clone()));
     tasks.spawn(server.clone().register_api_services(shutdown.clone()));

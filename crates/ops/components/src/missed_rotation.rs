@@ -1,4 +1,4 @@
-//! Handles a server that was stopped while the others rotated the CA or the encryption key.
+//! Handles a server that was absent while the others rotated the CA or the encryption key.
 //!
 //! It must not serve with what the cluster has retired: it would accept and publish the old CA, and
 //! write Secrets that no other server can read.
@@ -7,6 +7,8 @@ use std::path::Path;
 
 use knarr_apiserver::Server;
 use knarr_backup::in_place::ENCRYPTED;
+use knarr_client::Client;
+use knarr_diagnosis_core::server_status::{MISSING_KEY, key_of_server};
 use knarr_json_core::Value;
 use knarr_membership::rotation;
 use knarr_pki::rotation::CatchUp;
@@ -16,6 +18,7 @@ use knarr_store::mvcc::{KeyRange, KeyValue};
 use tracing::warn;
 
 use crate::recovery::NODE_CONFIG;
+use crate::server_status;
 
 /// Takes the steps of a CA rotation that another server has finished. Returns whether there were
 /// any. The store must be up to date.
@@ -36,6 +39,18 @@ pub(crate) fn catch_up_ca(store: &Store, pki: &Path) -> Result<bool, Fatal> {
             pki.display()
         ))),
     }
+}
+
+/// Publishes whether the running server `name` lacks an encryption key.
+pub(crate) fn publish_missing_key(
+    server: &Server,
+    client: Client,
+    name: &str,
+) -> impl Future<Output = ()> + use<> {
+    let mut missing_key = server.missing_key();
+    // Removes the report of an earlier run.
+    missing_key.mark_changed();
+    server_status::publish_failures(client, key_of_server(MISSING_KEY, name), missing_key)
 }
 
 /// Refuses a server that can decrypt none of the Secrets that it shares with others.

@@ -1,11 +1,11 @@
-//! Publishes the problems of backups, restores and migrations in a ConfigMap, where `knarr why`
-//! reads them. It has a key for each problem, and does not exist before the first.
+//! Publishes the problems of backups, restores, migrations and encryption in a ConfigMap, where
+//! `knarr why` reads them. It has a key for each problem, and does not exist before the first.
 
 use std::time::Duration;
 
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::{Client, ClientError, PatchType};
-use knarr_diagnosis_core::server_status::{NAME, NAMESPACE, failure_key};
+use knarr_diagnosis_core::server_status::{NAME, NAMESPACE};
 use knarr_json_core::json;
 use tokio::sync::watch;
 use tracing::warn;
@@ -35,17 +35,16 @@ pub(crate) async fn set(
     }
 }
 
-/// Publishes the outcome of each of a server's scheduled backups: its failure, or `None`.
+/// Sets or removes a key at each change of `failures`.
 pub(crate) async fn publish_failures(
     client: Client,
-    server: String,
+    key: String,
     mut failures: watch::Receiver<Option<String>>,
 ) {
-    let key = failure_key(&server);
     while failures.changed().await.is_ok() {
         let failure = failures.borrow_and_update().clone();
         if let Err(error) = set(&client, &key, failure.as_deref()).await {
-            warn!(%error, "failed to publish the outcome of a backup; will retry");
+            warn!(%key, %error, "failed to publish this server's status; will retry");
             tokio::time::sleep(RETRY).await;
             failures.mark_changed();
         }

@@ -216,6 +216,12 @@ impl Encryption {
         stored.map(|stored| stored.value).map_err(|error| error.to_string())
     }
 
+    /// Whether the configuration has the key that an encrypted value names.
+    pub(crate) fn has_key_of(&self, kv: &KeyValue) -> bool {
+        let current = self.current.load();
+        self.providers(&current, &kv.key).iter().any(|provider| provider.has_key_of(&kv.value))
+    }
+
     /// Decrypts watch events.
     pub(crate) fn open_events(&self, events: &mut [Event]) {
         let versions = events.iter_mut().flat_map(|event| [&mut event.new, &mut event.old]);

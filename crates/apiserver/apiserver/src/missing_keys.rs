@@ -1,0 +1,65 @@
+//! Takes a server out of service while others encrypt with a key that it lacks. It then fails
+//! `/readyz`, leaves the `kubernetes` Service and encrypts nothing.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use knarr_apiserver_core::MissingKeys;
+use knarr_encryption_core::MARK;
+use knarr_mvcc_core::{KeyValue, Op, Txn};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use crate::server::Server;
+use crate::snapshot::snapshot;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The cause and its remedy.
+pub(crate) const MISSING_KEY: &str = "other servers encrypt with a key that this server lacks; \
+                                      copy their encryption configuration to it";
+
+/// Keeps [`Server::missing_key`] up to date until the server is dropped.
+pub(crate) async fn check(server: Weak<Server>, mut missing: MissingKeys) {
+    while let Some(server) = server.upgrade() {
+        let stored = snapshot(server.store(), None, server.store().durable());
+        let object = missing.advance(&stored, |kv| server.lacks_key_of(kv));
+        server.set_missing_key(object.map(|key| key.escape_ascii().to_string()));
+
+        drop((stored, server));
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+impl Server {
+    /// While this server lacks a key that others encrypt with: the storage key of such an object.
+    pub fn missing_key(&self) -> watch::Receiver<Option<String>> {
+        self.object_without_key.subscribe()
+    }
+
+    pub(crate) fn lacks_key(&self) -> bool {
+        self.object_without_key.borrow().is_some()
+    }
+
+    /// Refuses an encrypted transaction while a key is missing. This server's key may be retired,
+    /// and `knarr encryption prune` does not ask a server that is out of service.
+    pub(crate) fn check_key_is_current(&self, sealed: &Txn) -> Result<(), String> {
+        let encrypts = |op: &Op| matches!(op, Op::Put { value, .. } if value.starts_with(MARK));
+        if self.lacks_key() && sealed.success.iter().chain(&sealed.failure).any(encrypts) {
+            return Err(format!("failed to encrypt the object: {MISSING_KEY}"));
+        }
+        Ok(())
+    }
+
+    fn lacks_key_of(&self, kv: &KeyValue) -> bool {
+        kv.value.starts_with(MARK) && !self.encryption.as_ref().is_some_and(|it| it.has_key_of(kv))
+    }
+
+    fn set_missing_key(&self, object: Option<String>) {
+        match (&object, self.lacks_key()) {
+            (Some(object), false) => warn!(%object, "not ready: {MISSING_KEY}"),
+            (None, true) => info!("this server has all encryption keys again"),
+            _ => return,
+        }
+        self.object_without_key.send_replace(object);
+    }
+}
