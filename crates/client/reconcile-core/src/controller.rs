@@ -76,18 +76,27 @@ pub struct Watch {
     pub wake: Wake,
     /// The indexes that it uses.
     pub indexes: &'static [Index],
+    /// Whether the controller starts without the resource if its first list does not arrive.
+    pub is_optional: bool,
 }
 
 impl Watch {
     /// A watch without indexes.
     pub const fn new(resource: Resource, wake: Wake) -> Self {
-        Self { resource, wake, indexes: &[] }
+        Self { resource, wake, indexes: &[], is_optional: false }
     }
 
     /// Adds indexes to the watch.
     #[must_use]
     pub const fn with_indexes(self, indexes: &'static [Index]) -> Self {
         Self { indexes, ..self }
+    }
+
+    /// For a controller of all kinds, which one unreadable object must not stop. It must not take
+    /// the objects of a resource that has not synced for absent.
+    #[must_use]
+    pub const fn optional(self) -> Self {
+        Self { is_optional: true, ..self }
     }
 }
 

@@ -15,7 +15,7 @@ use crate::gate::{Gate, Written};
 use crate::plan::{Event, EventKind, Plan};
 use crate::queue::{Phase, Queue, QueueStats, State};
 use crate::resync::Resync;
-use crate::view::{Change, Delta, Index, InformerCache};
+use crate::view::{Change, Delta, FirstList, Index, InformerCache};
 
 /// The first retry delay of a failed key. It doubles, as in upstream's work queues.
 const FIRST_RETRY: Duration = Duration::from_millis(5);
@@ -30,6 +30,8 @@ const FUTILE_WRITE: Duration = Duration::from_secs(1);
 const FREE_ROUNDS: u32 = 4;
 /// A panic counts as this many failures, which gives an initial back-off of ten seconds.
 const PANIC_FAILURES: u32 = 12;
+/// How long the first list of an optional watch is awaited, as by upstream's garbage collector.
+const FIRST_LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs a controller's function and returns false if it panicked. Only the shell can catch a panic.
 pub type Guard = fn(&mut dyn FnMut()) -> bool;
@@ -268,13 +270,35 @@ impl Engine {
 
     fn update_synced(&mut self) {
         for (controller, synced) in self.controllers.iter().zip(&mut self.synced) {
-            let watched = controller.watches.iter().map(|watch| match watch.resource {
+            *synced = controller.watches.iter().all(|watch| match watch.resource {
                 // A custom kind whose objects cannot be read must not stop the rest.
-                CUSTOM_KINDS => DEFINITIONS,
-                resource => resource,
+                CUSTOM_KINDS => self.cache.synced(DEFINITIONS),
+                resource => {
+                    let is_overdue = self.cache.first_list(resource) == Some(FirstList::Overdue);
+                    self.cache.synced(resource) || watch.is_optional && is_overdue
+                }
             });
-            *synced = watched.into_iter().all(|resource| self.cache.synced(resource));
         }
+    }
+
+    /// The resources of optional watches whose first list is still awaited.
+    fn awaited_lists(&self) -> impl Iterator<Item = Resource> {
+        let waiting = self.controllers.iter().zip(&self.synced).filter(|(_, synced)| !**synced);
+        let watches = waiting.flat_map(|(controller, _)| &controller.watches);
+        let optional = watches.filter(|watch| watch.is_optional).map(|watch| watch.resource);
+        optional.filter(|resource| self.cache.first_list(*resource) == Some(FirstList::Awaited))
+    }
+
+    fn first_list_deadline(&self) -> Option<Timestamp> {
+        self.awaited_lists().next()?;
+        Some(later(self.since?, FIRST_LIST_TIMEOUT))
+    }
+
+    fn stop_awaiting_lists(&mut self) {
+        for resource in Vec::from_iter(self.awaited_lists()) {
+            self.cache.mark_overdue(resource);
+        }
+        self.update_synced();
     }
 
     /// Starts or stops watching a CRD's kind.
@@ -354,6 +378,10 @@ impl Engine {
     pub fn poll(&mut self, now: Timestamp, seed: u64) -> Option<WorkItem> {
         self.queues.iter_mut().for_each(|queue| queue.wake_due(now, &self.cache));
         self.resync_due_objects(now);
+        if self.first_list_deadline().is_some_and(|deadline| deadline <= now) {
+            self.stop_awaiting_lists();
+        }
+
         for _ in 0..self.controllers.len() {
             self.turn = (self.turn + 1) % self.controllers.len();
             if self.synced[self.turn]
@@ -488,7 +516,8 @@ impl Engine {
     /// When to call [`Engine::poll`] next, if no event arrives first.
     pub fn deadline(&self) -> Option<Timestamp> {
         let resync = self.resync.as_ref().and_then(|resync| resync.deadline);
-        self.queues.iter().filter_map(Queue::deadline).chain(resync).min()
+        let timers = self.queues.iter().filter_map(Queue::deadline);
+        timers.chain(resync).chain(self.first_list_deadline()).min()
     }
 
     /// The counters of each controller's work queue.

@@ -103,6 +103,16 @@ type Keys = BTreeSet<Arc<ObjectKey>>;
 /// The objects before and after a change.
 pub(crate) type Versions = (Option<Arc<CachedObject>>, Option<Arc<CachedObject>>);
 
+/// The state of a resource's first list.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum FirstList {
+    #[default]
+    Awaited,
+    /// Controllers whose watch of it is optional run without it.
+    Overdue,
+    Received,
+}
+
 #[derive(Clone, Debug, Default)]
 struct Table {
     objects: BTreeSet<Entry>,
@@ -111,6 +121,7 @@ struct Table {
     /// See [`InformerCache::last_written`].
     written: u64,
     synced: bool,
+    first_list: FirstList,
     /// The number of relists requested: so far, and when the current list began.
     asked: u64,
     began: u64,
@@ -339,6 +350,21 @@ impl InformerCache {
         self.tables.get(&resource).is_some_and(|table| table.synced)
     }
 
+    /// Whether controllers run without a built-in resource, because it could not be listed yet.
+    pub fn has_overdue_list(&self) -> bool {
+        self.tables.values().any(|table| table.first_list == FirstList::Overdue)
+    }
+
+    pub(crate) fn first_list(&self, resource: Resource) -> Option<FirstList> {
+        self.tables.get(&resource).map(|table| table.first_list)
+    }
+
+    pub(crate) fn mark_overdue(&mut self, resource: Resource) {
+        if let Some(table) = self.tables.get_mut(&resource) {
+            table.first_list = FirstList::Overdue;
+        }
+    }
+
     /// Marks a resource stale until a relist completes that began after request number `asked`.
     pub fn distrust(&mut self, resource: Resource, asked: u64) {
         if let Some(table) = self.tables.get_mut(&resource) {
@@ -387,6 +413,7 @@ impl InformerCache {
                 }
                 // A list that began before the last requested restart does not count.
                 table.synced = table.began >= table.asked;
+                table.first_list = FirstList::Received;
 
                 let stale = core::mem::take(&mut table.stale);
                 let gone = stale.iter().filter_map(|key| table.remove(key));

@@ -47,7 +47,7 @@ pub fn controller(resources: &[Resource]) -> Controller {
             .iter()
             .chain([&CUSTOM_KINDS])
             .map(|resource| Watch::new(*resource, Wake::With(keys_of_change)))
-            .map(|watch| watch.with_indexes(&[BY_OWNER, WAITING]))
+            .map(|watch| watch.with_indexes(&[BY_OWNER, WAITING]).optional())
             .collect(),
         reconcile,
     }
@@ -103,7 +103,11 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     if !object.meta.finalizers.is_empty() && is_starting(cache, ctx) {
         Plan::cache_is_stale()
     } else if object.meta.has_finalizer(ORPHAN) {
-        orphan(cache, resource, object)
+        // A dependent that the cache lacks would keep its reference, and be deleted later.
+        match cache.has_overdue_list() {
+            true => Plan::cache_is_stale(),
+            false => orphan(cache, resource, object),
+        }
     } else if object.meta.has_finalizer(FOREGROUND) {
         wait_for_dependents(cache, resource, object)
     } else {

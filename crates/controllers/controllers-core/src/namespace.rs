@@ -41,7 +41,7 @@ pub fn controller(resources: &[Resource]) -> Controller {
         Watch::new(NAMESPACES, Wake::Itself),
         Watch::new(API_SERVICES, Wake::With(keys_of_api_service)),
     ]);
-    watches.extend(content);
+    watches.extend(content.map(Watch::optional));
 
     Controller {
         name: "namespace-controller",

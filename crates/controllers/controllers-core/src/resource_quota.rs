@@ -48,7 +48,7 @@ pub fn controller(resources: &[Resource]) -> Controller {
     watches.push(Watch::new(DEFINITIONS, Wake::With(quotas_of_definition)));
     watches.push(Watch::new(DEVICE_CLASSES, Wake::With(quotas_of_device_class)));
     watches.push(contents.with_indexes(&[BY_SNAPSHOT_NAMESPACE]));
-    watches.extend(counted);
+    watches.extend(counted.map(Watch::optional));
     Controller {
         name: "resourcequota-controller",
         user: "system:serviceaccount:kube-system:resourcequota-controller",
@@ -202,7 +202,7 @@ fn is_countable(name: &str, resources: &[Resource]) -> bool {
 fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(cached_quota) = cache.get(RESOURCE_QUOTAS, &key.object) else { return Plan::none() };
 
-    // The engine does not wait for the lists of custom resources.
+    // The engine does not wait for the lists of custom resources, nor for overdue ones.
     let (resources, unsynced): (Vec<Resource>, Vec<Resource>) =
         cache.resources().partition(|resource| cache.synced(*resource));
     let groups: Vec<GroupResource<'_>> = resources.iter().copied().map(group_resource).collect();
@@ -223,7 +223,8 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     // A usage that cannot be counted stays as it is, or absent.
     let hard = resource_list(quota.spec().hard());
     for name in hard.keys() {
-        if name.starts_with("count/") && !is_countable(name, &resources) {
+        let needs_resource = name.starts_with("count/") || is_countable(name, &unsynced);
+        if needs_resource && !is_countable(name, &resources) {
             status["used"][name] = quota.status().used()[name].clone();
         }
     }

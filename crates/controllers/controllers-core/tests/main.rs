@@ -18,6 +18,7 @@ mod sim;
 mod simulation;
 mod stale_volumes;
 mod timeouts;
+mod unlisted;
 mod unreachable;
 mod upstream;
 mod versions;
