@@ -12,7 +12,7 @@ use knarr_json_core::Value;
 use crate::controller::{Config, Controller, Ctx, Key, KindInfo, Wake};
 use crate::definitions::{CUSTOM_KINDS, DEFINITIONS, Definitions};
 use crate::gate::{Gate, Written};
-use crate::plan::{Event, EventKind, Plan};
+use crate::plan::{Event, EventKind, Plan, Write};
 use crate::queue::{Phase, Queue, QueueStats, State};
 use crate::resync::Resync;
 use crate::view::{Change, Delta, FirstList, Index, InformerCache};
@@ -463,6 +463,7 @@ impl Engine {
 
         let queue = &mut self.queues[job.controller];
         let state = queue.state(&job.key);
+        note_conflict(state, &job.plan, &outcome);
         let (written, has_failed, refused) = match outcome {
             Outcome::Answered(answers) => {
                 state.answers = job.plan.asks.iter().cloned().zip(answers).collect();
@@ -531,6 +532,24 @@ fn run_guarded(guard: Guard, reconcile: impl Fn() -> Plan) -> (Plan, bool) {
     let mut plan = Plan::none();
     let has_returned = guard(&mut || plan = reconcile());
     (plan, !has_returned)
+}
+
+/// Restarts the back-off of a key that has lost another race, and not the same one again. Keys that
+/// compete for one object would otherwise double their delays together, with one winner per round.
+fn note_conflict(state: &mut State, plan: &Plan, outcome: &Outcome) {
+    let versions: Vec<u64> = match outcome {
+        Outcome::Answered(_) => return,
+        // After a write of its own, a key could be the cause of the new versions.
+        Outcome::Failed(written, None) if written.is_empty() => {
+            plan.stages.iter().flatten().filter_map(Write::required_version).collect()
+        }
+        _ => Vec::new(),
+    };
+
+    if !versions.is_empty() && !state.conflicted.is_empty() && versions != state.conflicted {
+        state.failures = 0;
+    }
+    state.conflicted = versions;
 }
 
 /// Makes the key's next run wait until the cache shows `written`.

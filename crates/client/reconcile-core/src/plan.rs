@@ -332,6 +332,18 @@ impl Write {
         }
     }
 
+    /// The resourceVersion on which it is conditional, if any.
+    pub(crate) fn required_version(&self) -> Option<u64> {
+        let preconditions = match self {
+            Self::Delete { options, .. } => &options["preconditions"],
+            Self::Create { object: body, .. }
+            | Self::Patch { body, .. }
+            | Self::Post { body, .. }
+            | Self::Put { body, .. } => &body["metadata"],
+        };
+        preconditions["resourceVersion"].as_str()?.parse().ok()
+    }
+
     /// The resource, object and subresource that it writes.
     pub(crate) fn target(&self) -> (Resource, ObjectKey, &'static str) {
         match self {

@@ -39,6 +39,8 @@ pub(crate) struct State {
     pub(crate) gate: Gate,
     pub(crate) failures: u32,
     pub(crate) refused: Option<String>,
+    /// The versions that the key's last plan required, if it wrote nothing because of a conflict.
+    pub(crate) conflicted: Vec<u64>,
     pub(crate) answers: Vec<(Ask, Value)>,
     pub(crate) soft_state: Option<Value>,
     /// Consecutive rounds of queries.

@@ -186,6 +186,21 @@ fn retry_backoff_doubles_after_each_failure() {
     }
 }
 
+#[test]
+fn retry_backoff_does_not_grow_while_other_writers_win() {
+    let mut engine = started();
+    let mut at = now();
+    for revision in 6..30 {
+        let job = engine.poll(at, 0).unwrap();
+        engine.finish(&job, Outcome::Failed(vec![], None), at);
+        engine.handle(THINGS, &thing(0, revision));
+
+        let next = engine.deadline().unwrap();
+        assert_eq!(next.duration_since(at), SignedDuration::from_millis(5));
+        at = next;
+    }
+}
+
 const BY_OWNER: Index = Index {
     name: "owner",
     values: |row| row.meta.owner_references.iter().map(|owner| owner.uid.to_string()).collect(),

@@ -3,7 +3,11 @@
 //! Binding takes four writes: the volume's reference and its Bound phase, then the same on the
 //! claim. Each step starts from the observed result of the previous one, so binding can be
 //! interrupted and resumed at any point.
+//!
+//! One key per storage class gives free volumes to claims ([`reserve_free_volumes`]). With a key
+//! per claim, all would pick the same volume, and all but one write would fail.
 
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -43,6 +47,8 @@ const MIGRATED_PROVISIONERS: [(&str, &str); 7] = [
 ];
 /// How often a waiting claim's Event is repeated, so that it does not expire.
 const SYNC_PERIOD: Duration = Duration::from_secs(15);
+/// The most volumes that one plan reserves.
+const MAX_RESERVATIONS: usize = 64;
 
 /// The controller's definition.
 pub fn controller() -> Controller {
@@ -67,8 +73,21 @@ fn unbound<'a>(cache: &'a InformerCache, class: &str) -> impl Iterator<Item = Ke
     cache.by_index(CLAIMS, &UNBOUND, class).map(|claim| Key::new(CLAIMS, claim.key.clone()))
 }
 
-/// The keys of the volume, of the claims that name it, and of its claim or, if it has none, the
-/// unbound claims of its class.
+/// The key of a class, if it has both unbound claims and free volumes.
+fn key_to_match(cache: &InformerCache, class: &str) -> Option<Key> {
+    let has_both =
+        cache.count(CLAIMS, &UNBOUND, class) > 0 && cache.count(VOLUMES, &AVAILABLE, class) > 0;
+    has_both.then(|| Key::new(STORAGE_CLASSES, ObjectKey::new("", class)))
+}
+
+/// [`key_to_match`] for the class of a claim that names no volume.
+fn class_key_of(cache: &InformerCache, claim: &CachedObject) -> Option<Key> {
+    let claim = Some(claim.facts::<PersistentVolumeClaim>()).filter(|it| it.volume.is_empty())?;
+    key_to_match(cache, claim.class.as_deref().unwrap_or_default())
+}
+
+/// The keys of the volume, of the claims that name it, and of its claim. If it is or was free, also
+/// those of its class and of the unbound claims of that.
 fn keys_of_volume(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = &delta.latest().key;
     let mut keys = Vec::from([Key::new(VOLUMES, key.clone())]);
@@ -78,24 +97,34 @@ fn keys_of_volume(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     for volume in delta.versions().map(facts) {
         keys.extend(volume.claim.as_ref().map(|claim| Key::new(CLAIMS, claim.key())));
     }
-    if let Some(volume) = delta.new.map(facts).filter(|volume| volume.claim.is_none()) {
-        keys.extend(unbound(cache, &volume.class));
+
+    // A claim that has lost its reserved volume may take a free one.
+    let former = delta.old.and_then(|volume| facts(volume).claim.as_ref());
+    let former = former.and_then(|claim| cache.get(CLAIMS, &claim.key()));
+    keys.extend(former.and_then(|claim| class_key_of(cache, claim)));
+
+    let free = delta.versions().map(facts).filter(|volume| volume.claim.is_none());
+    for class in BTreeSet::from_iter(free.map(|volume| &*volume.class)) {
+        keys.extend(key_to_match(cache, class).into_iter().chain(unbound(cache, class)));
     }
     keys
 }
 
-/// The keys of the claim and of the volumes that refer to it.
+/// The keys of the claim, of the volumes that refer to it, and of its class if it needs a volume.
 fn keys_of_claim(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let claim = &delta.latest().key;
     let claim_key = format!("{}/{}", claim.namespace, claim.name);
     let volumes = cache.by_index(VOLUMES, &BY_CLAIM, &claim_key);
     let volumes = volumes.map(|volume| Key::new(VOLUMES, volume.key.clone()));
-    [Key::new(CLAIMS, claim.clone())].into_iter().chain(volumes).collect()
+    let class = delta.new.and_then(|claim| class_key_of(cache, claim));
+    [Key::new(CLAIMS, claim.clone())].into_iter().chain(class).chain(volumes).collect()
 }
 
-/// Claims that wait for the class, or for a default one.
+/// The class, and the claims that wait for it or for a default one.
 fn keys_of_class(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    unbound(cache, &delta.latest().key.name).chain(unbound(cache, "")).collect()
+    let class = &delta.latest().key.name;
+    let claims = unbound(cache, class).chain(unbound(cache, ""));
+    key_to_match(cache, class).into_iter().chain(claims).collect()
 }
 
 /// The keys of a new Pod's unbound claims, so that they get an Event.
@@ -111,11 +140,38 @@ fn keys_of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    if key.resource == STORAGE_CLASSES {
+        return reserve_free_volumes(cache, &key.object, ctx);
+    }
+
     let Some(object) = cache.get(key.resource, &key.object) else { return Plan::none() };
     match key.resource {
         VOLUMES => reconcile_volume(cache, object, ctx),
         _ => Binding { cache, object, claim: object.facts(), ctx }.reconcile(),
     }
+}
+
+/// Gives each waiting claim of a class, oldest first, the matching free volume with the fewest
+/// access modes, and then the least capacity. With delayed binding, the scheduler chooses instead.
+fn reserve_free_volumes(cache: &InformerCache, class: &ObjectKey, ctx: &Ctx<'_>) -> Plan {
+    if cache.get(STORAGE_CLASSES, class).is_some_and(|it| it.facts::<StorageClass>().waits()) {
+        return Plan::none();
+    }
+
+    let mut free = Vec::from_iter(cache.by_index(VOLUMES, &AVAILABLE, &class.name));
+    free.sort_by_key(|volume| (facts(volume).terms.access_modes.len(), facts(volume).terms.size));
+    let mut claims = Vec::from_iter(cache.by_index(CLAIMS, &UNBOUND, &class.name));
+    claims.sort_by_key(|claim| claim.meta.creation_timestamp);
+
+    let bindings =
+        claims.into_iter().map(|object| Binding { cache, object, claim: object.facts(), ctx });
+    let waiting =
+        bindings.filter(|it| it.claim.volume.is_empty() && it.pre_bound_volume().is_none());
+    let writes = waiting.filter_map(|binding| {
+        let best = free.iter().position(|volume| binding.claim.takes(facts(volume)))?;
+        binding.reserve(free.remove(best))
+    });
+    Plan::writes(writes.take(MAX_RESERVATIONS).collect())
 }
 
 /// A claim that is being bound.
@@ -245,8 +301,12 @@ impl<'a> Binding<'a> {
     fn find_volume(&self) -> Plan {
         let class = self.class();
         let is_delayed = class.is_some_and(StorageClass::waits);
-        if let Some(volume) = self.best_volume(is_delayed) {
+        if let Some(volume) = self.pre_bound_volume() {
             return self.bind(volume);
+        }
+        // The key of the class reserves it. If another claim gets it, this one runs again.
+        if !is_delayed && self.has_free_volume() {
+            return Plan::none();
         }
         if let Some(write) = self.assign_default_class() {
             return Plan::writes([write].into());
@@ -281,24 +341,17 @@ impl<'a> Binding<'a> {
         self.wait(EventKind::Normal, "WaitForPodScheduled", why)
     }
 
-    /// The volume that is pre-bound to this claim, or the matching free one with the fewest access
-    /// modes, and then the least capacity. With delayed binding, the scheduler chooses among free
-    /// volumes.
-    fn best_volume(&self, is_delayed: bool) -> Option<&'a CachedObject> {
+    /// The volume that is reserved for this claim.
+    fn pre_bound_volume(&self) -> Option<&'a CachedObject> {
         let mut reserved = self.cache.by_index(VOLUMES, &BY_CLAIM, &self.object.key.to_string());
-        let pre_bound =
-            reserved.find(|volume| self.is_claim_of(volume) && self.claim.takes_own(facts(volume)));
-        if pre_bound.is_some() || is_delayed {
-            return pre_bound;
-        }
+        reserved.find(|volume| self.is_claim_of(volume) && self.claim.takes_own(facts(volume)))
+    }
 
+    /// Whether a free volume matches this claim.
+    fn has_free_volume(&self) -> bool {
         let class = self.claim.class.as_deref().unwrap_or_default();
-        let free = self.cache.by_index(VOLUMES, &AVAILABLE, class);
-        let free = free.filter(|volume| self.claim.takes(facts(volume)));
-        free.min_by_key(|volume| {
-            let terms = &facts(volume).terms;
-            (terms.access_modes.len(), terms.size, &volume.key)
-        })
+        let mut free = self.cache.by_index(VOLUMES, &AVAILABLE, class);
+        free.any(|volume| self.claim.takes(facts(volume)))
     }
 
     /// Assigns the default class retroactively.

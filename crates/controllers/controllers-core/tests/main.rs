@@ -12,6 +12,7 @@ mod network_policy;
 mod node_heartbeat;
 mod plan_size;
 mod pools;
+mod races;
 mod rollout;
 #[path = "../../../client/reconcile-core/tests/sim/mod.rs"]
 mod sim;
