@@ -16,12 +16,21 @@ use crate::selection;
 
 /// The kubeconfig lists whose entries are keyed by name.
 const NAMED: [&str; 3] = ["clusters", "contexts", "users"];
-/// The fields that a restart keeps, by list and key of the entry. The others say how to reach and
-/// trust the server, or are credentials: old ones would conflict with those that are renewed.
-const USER_SETTINGS: [(&str, &str, &[&str]); 3] = [
-    ("clusters", "cluster", &["proxy-url", "disable-compression", "extensions"]),
-    ("contexts", "context", &["namespace", "extensions"]),
-    ("users", "user", &["as", "as-uid", "as-groups", "as-user-extra", "extensions"]),
+/// The fields that a restart replaces or removes, by list and key of the entry: the server's address,
+/// and whatever would conflict with the renewed CA and credentials. All others are the user's.
+const RENEWED: [(&str, &str, &str); 3] = [
+    (
+        "clusters",
+        "cluster",
+        "server certificate-authority certificate-authority-data insecure-skip-tls-verify",
+    ),
+    ("contexts", "context", ""),
+    (
+        "users",
+        "user",
+        "client-certificate client-certificate-data client-key client-key-data token tokenFile \
+         username password auth-provider exec",
+    ),
 ];
 const LOCK_RETRIES: u32 = 40;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(25);
@@ -285,17 +294,26 @@ fn merge(file: &Path, admin_config: &str) -> Result<(), Fatal> {
     })
 }
 
-/// Copies the [`USER_SETTINGS`] of `old` to the entries of `admin_config` with the same names.
+/// Copies all but the [`RENEWED`] fields of `old` to the entries of `admin_config` with the same
+/// names.
 fn with_user_settings(mut admin_config: Value, old: &Value) -> Value {
-    for (list, body, keys) in USER_SETTINGS {
+    let old_entry = |list: &str, name: &Value| {
+        old[list].as_array().into_iter().flatten().find(|entry| entry["name"] == *name)
+    };
+    // A context may name another cluster or user, but only one that exists.
+    let is_dangling = |key: &str, value: &Value| {
+        ["cluster", "user"].contains(&key) && old_entry(&format!("{key}s"), value).is_none()
+    };
+
+    for (list, body, renewed) in RENEWED {
         let entries = admin_config.get_mut(list).and_then(Value::as_array_mut);
         for entry in entries.into_iter().flatten() {
-            let mut old_entries = old[list].as_array().into_iter().flatten();
-            let Some(old_entry) = old_entries.find(|it| it["name"] == entry["name"]) else {
-                continue;
-            };
-            for key in keys.iter().filter(|key| !old_entry[body][**key].is_null()) {
-                entry[body][*key] = old_entry[body][*key].clone();
+            let fields = old_entry(list, &entry["name"]).and_then(|it| it[body].as_object());
+            for (key, value) in fields.into_iter().flatten() {
+                let key = key.as_str();
+                if !renewed.split(' ').any(|it| it == key) && !is_dangling(key, value) {
+                    entry[body][key] = value.clone();
+                }
             }
         }
     }
@@ -629,10 +647,11 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let old = json!({
             "clusters": [{"name": "knarr", "cluster":
-                {"server": "one", "insecure-skip-tls-verify": true, "proxy-url": "http://proxy"}}],
+                {"server": "one", "insecure-skip-tls-verify": true, "proxy-url": "http://proxy",
+                    "tls-server-name": "api.test", "future-field": 1}}],
             "contexts": [{"name": "other", "context": {"namespace": "other"}},
-                {"name": "knarr", "context": {"namespace": "shop"}}],
-            "users": [{"name": "knarr", "user": {"token": "old", "as": "viewer"}}],
+                {"name": "knarr", "context": {"namespace": "shop", "user": "oidc"}}],
+            "users": [{"name": "knarr", "user": {"token": "old", "as": "viewer"}}, {"name": "oidc"}],
         });
         fs::write(&file, old.to_string()).expect("written");
 
@@ -640,7 +659,8 @@ mod tests {
 
         let tree: Value = serde_json::from_slice(&fs::read(&file).expect("read")).expect("JSON");
         assert_eq!(tree["contexts"], old["contexts"]);
-        let cluster = json!({"server": "two", "proxy-url": "http://proxy"});
+        let cluster = json!({"server": "two", "proxy-url": "http://proxy",
+            "tls-server-name": "api.test", "future-field": 1});
         assert_eq!(tree["clusters"][0]["cluster"], cluster);
         assert_eq!(tree["users"][0]["user"], json!({"as": "viewer"}));
     }
