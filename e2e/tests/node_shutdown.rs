@@ -17,11 +17,31 @@ manager = bus.get_object('org.freedesktop.login1', '/org/freedesktop/login1')
 const SHUT_DOWN: &str = "manager.EmitSignal('org.freedesktop.login1.Manager',
     'PrepareForShutdown', 'b', [True], dbus_interface='org.freedesktop.DBus.Mock')";
 
-/// A system bus with a logind on it.
+/// Gives logind the limit that `unattended-upgrades` sets, and systemd a `KillUnit` that reloads it.
+/// As logind.conf(5) says, the drop-in with the last name wins.
+const SERVE_RELOADS: &str = r#"mock = {'dbus_interface': 'org.freedesktop.DBus.Mock'}
+manager.AddProperty('org.freedesktop.login1.Manager', 'InhibitDelayMaxUSec',
+    dbus.UInt64(30 * 10**6), **mock)
+systemd = bus.get_object('org.freedesktop.systemd1', '/org/freedesktop/systemd1')
+systemd.AddMethod('org.freedesktop.systemd1.Manager', 'KillUnit', 'ssi', '', '''
+import pathlib
+assert (args[0], args[2]) == ('systemd-logind.service', 1)
+files = {'unattended-upgrades-logind-maxdelay.conf': 'InhibitDelayMaxSec=30'}
+for file in pathlib.Path('/run/systemd/logind.conf.d').glob('*.conf'):
+    files[file.name] = file.read_text()
+limit = dbus.UInt64(int(files[max(files)].split('InhibitDelayMaxSec=')[1]) * 10**6)
+logind = dbus.SystemBus().get_object('org.freedesktop.login1', '/org/freedesktop/login1')
+logind.Set('org.freedesktop.login1.Manager', 'InhibitDelayMaxUSec', limit,
+    dbus_interface='org.freedesktop.DBus.Properties')
+''', **mock)"#;
+const PRINT_LIMIT: &str = "print(manager.Get('org.freedesktop.login1.Manager',
+    'InhibitDelayMaxUSec', dbus_interface='org.freedesktop.DBus.Properties') // 10**6)";
+
+/// A system bus with a logind and a systemd on it.
 struct Logind {
     address: String,
     _bus: Running,
-    _manager: Running,
+    _services: [Running; 2],
 }
 
 impl Logind {
@@ -32,13 +52,17 @@ impl Logind {
         let bus = Running::start("dbus-daemon", &mut bus);
         bus.line("its address", |line| line.starts_with("unix:"));
 
-        let mut manager = Command::new("/usr/bin/python3");
-        manager.args(["-m", "dbusmock", "--system", "--template", "logind"]);
-        manager.env("DBUS_SYSTEM_BUS_ADDRESS", &address);
-        let manager = Running::start("logind", &mut manager);
+        let services = ["logind", "systemd"].map(|name| {
+            let mut mock = Command::new("/usr/bin/python3");
+            mock.args(["-m", "dbusmock", "--system", "--template", name]);
+            Running::start(name, mock.env("DBUS_SYSTEM_BUS_ADDRESS", &address))
+        });
 
-        let logind = Self { address, _bus: bus, _manager: manager };
+        let logind = Self { address, _bus: bus, _services: services };
         logind.wait_for_inhibitors("[]");
+        let has_systemd = "print(int(bus.name_has_owner('org.freedesktop.systemd1')))";
+        eventually(PATIENCE, "systemd", || logind.run_python(has_systemd).out.trim() == "1");
+        logind.run_python(SERVE_RELOADS).success();
         logind
     }
 
@@ -93,6 +117,7 @@ fn graceful_node_shutdown_terminates_critical_pods_last() {
         machine.wait("pod/critical", "condition=Ready");
         machine.wait("pod/usual", "condition=Ready");
         logind.wait_for_inhibitors("['kubelet']");
+        assert_eq!(logind.run_python(PRINT_LIMIT).success().trim(), "40");
 
         logind.run_python(SHUT_DOWN).success();
         logind.wait_for_inhibitors("[]");

@@ -2,6 +2,7 @@
 //! With `--shutdown-grace-period` it holds a logind inhibitor lock; otherwise it runs when the
 //! service manager stops the process.
 
+use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +13,11 @@ use knarr_cri_core::PodSandboxState;
 use knarr_csi_core::pod_volumes_dir;
 use knarr_kubelet_core::grace;
 use knarr_kubelet_core::node_shutdown::{
-    GracePeriod, period_of, reboot_periods, stop_for_reboot, termination,
+    GracePeriod, LOGIND_DROP_IN, logind_drop_in, period_of, reboot_periods, stop_for_reboot,
+    termination,
 };
+use knarr_os::files::{Durability, parent, replace_file};
+use rustix::process::Signal;
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 use zbus::OwnedFd;
@@ -28,6 +32,8 @@ use knarr_typed_core::has_ended;
 const RECONNECT: Duration = Duration::from_secs(10);
 /// The interval of checks for whether a Pod has terminated.
 const PERIOD: Duration = Duration::from_millis(100);
+/// How often logind is asked for its limit after a reload, at intervals of [`PERIOD`].
+const RELOAD_CHECKS: usize = 20;
 /// Time to remove a Pod's network and unmount its volumes after its containers were killed.
 const TEARDOWN: Duration = Duration::from_secs(10);
 
@@ -41,8 +47,18 @@ trait Logind {
     fn inhibit(&self, what: &str, who: &str, why: &str, mode: &str) -> zbus::Result<OwnedFd>;
     #[zbus(signal)]
     fn prepare_for_shutdown(&self, start: bool) -> zbus::Result<()>;
-    #[zbus(property, name = "InhibitDelayMaxUSec")]
+    #[zbus(property(emits_changed_signal = "false"), name = "InhibitDelayMaxUSec")]
     fn inhibit_delay_max(&self) -> zbus::Result<u64>;
+}
+
+/// <https://www.freedesktop.org/software/systemd/man/org.freedesktop.systemd1.html>
+#[zbus::proxy(
+    interface = "org.freedesktop.systemd1.Manager",
+    default_service = "org.freedesktop.systemd1",
+    default_path = "/org/freedesktop/systemd1"
+)]
+trait Systemd {
+    fn kill_unit(&self, name: &str, whom: &str, signal: i32) -> zbus::Result<()>;
 }
 
 /// Terminates Pods in priority order at each shutdown of the machine, if a grace period is set.
@@ -60,15 +76,8 @@ async fn follow(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> zbus::Result<(
     let logind = LogindProxy::new(&bus).await?;
 
     let seconds: u64 = node.config.shutdown_grace_periods.iter().map(|period| period.seconds).sum();
-    let longest = logind.inhibit_delay_max().await.map(Duration::from_micros);
-    if let Ok(longest) = longest
-        && longest < Duration::from_secs(seconds)
-    {
-        warn!(
-            seconds,
-            ?longest,
-            "shutdown grace period exceeds logind's limit: set InhibitDelayMaxSec in logind.conf"
-        );
+    if let Err(error) = raise_inhibit_delay(&bus, &logind, seconds).await {
+        warn!(seconds, %error, "failed to raise logind's InhibitDelayMaxSec to the grace period");
     }
 
     let mut signals = logind.receive_prepare_for_shutdown().await?;
@@ -93,6 +102,36 @@ async fn follow(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> zbus::Result<(
         }
     }
     Ok(())
+}
+
+/// Makes logind wait for `seconds`, if its limit is lower.
+async fn raise_inhibit_delay(
+    bus: &zbus::Connection,
+    logind: &LogindProxy<'_>,
+    seconds: u64,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let wanted = Duration::from_secs(seconds);
+    if Duration::from_micros(logind.inhibit_delay_max().await?) >= wanted {
+        return Ok(());
+    }
+
+    let file = Path::new(LOGIND_DROP_IN);
+    std::fs::create_dir_all(parent(file))
+        .and_then(|()| replace_file(file, logind_drop_in(seconds).as_bytes(), Durability::Volatile))
+        .map_err(|error| format!("{LOGIND_DROP_IN}: {error}"))?;
+    let systemd = SystemdProxy::new(bus).await?;
+    systemd.kill_unit("systemd-logind.service", "main", Signal::HUP.as_raw()).await?;
+
+    // logind does not announce that it has reloaded.
+    for _ in 0..RELOAD_CHECKS {
+        if Duration::from_micros(logind.inhibit_delay_max().await?) >= wanted {
+            info!(seconds, file = LOGIND_DROP_IN, "raised logind's InhibitDelayMaxSec");
+            return Ok(());
+        }
+        tokio::time::sleep(PERIOD).await;
+    }
+    let remedy = "find it with `systemd-analyze cat-config systemd/logind.conf`";
+    Err(format!("another file overrides {LOGIND_DROP_IN}; {remedy}").into())
 }
 
 async fn end_pods(node: &Node, pods: &mpsc::Sender<PodsRequest>) {

@@ -2,6 +2,8 @@
 //! priority (KEP-2000, KEP-2712).
 
 use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_typed_core::Pod;
@@ -10,6 +12,18 @@ use crate::node::eviction::{CRITICAL_PRIORITY, Cause, Eviction};
 use crate::pod::Rejection;
 
 const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
+
+/// The file that raises logind's limit on shutdown delays, until the next boot. The drop-in with the
+/// last name wins, in any directory: upstream's `99-kubelet.conf` loses to that of
+/// `unattended-upgrades`.
+pub const LOGIND_DROP_IN: &str = "/run/systemd/logind.conf.d/zz-knarr.conf";
+
+/// The content of [`LOGIND_DROP_IN`].
+pub fn logind_drop_in(seconds: u64) -> String {
+    format!(
+        "# Written by knarr for --shutdown-grace-period.\n[Login]\nInhibitDelayMaxSec={seconds}\n"
+    )
+}
 
 /// The shutdown grace period for Pods from this priority up to the next period's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
