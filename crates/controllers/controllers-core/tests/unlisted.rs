@@ -10,7 +10,7 @@ use crate::sim::{self, Sim};
 
 const SECRETS: Resource = Resource::new("v1", "secrets");
 
-/// Runs one controller on `objects`, for a minute in which Secrets are not listed.
+/// One controller with `objects`, after it has waited in vain for the list of Secrets.
 fn without_secrets(controller: &str, objects: &[Value]) -> Sim {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
     let mut controllers = knarr_controllers_core::enabled_controllers(&config);
@@ -18,19 +18,22 @@ fn without_secrets(controller: &str, objects: &[Value]) -> Sim {
     controllers.retain(|it| [controller, "node-ipam-controller"].contains(&it.name));
 
     let mut sim = Sim::new(Vec::new());
-    sim.engine = Engine::new(controllers, config);
-    for resource in sim.engine.resources().into_iter().filter(|it| *it != SECRETS) {
-        sim.engine.handle(resource, &Change::Synced(1));
-    }
     for object in objects {
         sim.put(object.clone());
+    }
+
+    sim.engine = Engine::new(controllers, config);
+    for ((resource, _), (object, revision)) in &sim.objects {
+        sim.engine.handle(*resource, &Change::Put(object.to_string().into(), *revision));
+    }
+    for resource in sim.engine.resources().into_iter().filter(|it| *it != SECRETS) {
+        sim.engine.handle(resource, &Change::Synced(sim.revision));
     }
 
     sim.settle();
     assert_eq!(sim.log, "", "it waits for the list at first");
     assert_eq!(sim.engine.deadline(), Some(sim.now + SignedDuration::from_secs(30)));
-    sim.wait(60);
-    sim.settle();
+    sim.wait(30);
     sim
 }
 
@@ -46,6 +49,7 @@ fn garbage_is_collected_but_orphaning_waits() {
     ];
 
     let mut sim = without_secrets("garbage-collector-controller", &objects);
+    sim.settle();
     let left = sim.all("configmaps");
     assert_eq!(left.len(), 1, "{}", sim.log);
     assert_eq!(left[0]["metadata"]["finalizers"], json!(["orphan"]));
@@ -64,7 +68,8 @@ fn quota_keeps_the_usage_of_an_unlisted_resource() {
         "metadata": {"namespace": "a", "name": "q"},
         "spec": {"hard": hard}, "status": {"hard": hard, "used": used}});
 
-    let sim = without_secrets("resourcequota-controller", &[quota]);
+    let mut sim = without_secrets("resourcequota-controller", &[quota]);
+    sim.step();
 
     let expected = json!({"secrets": "2", "count/secrets": "2", "configmaps": "0"});
     assert_eq!(sim.all("resourcequotas")[0]["status"]["used"], expected, "{}", sim.log);
