@@ -17,7 +17,7 @@ manager = bus.get_object('org.freedesktop.login1', '/org/freedesktop/login1')
 const SHUT_DOWN: &str = "manager.EmitSignal('org.freedesktop.login1.Manager',
     'PrepareForShutdown', 'b', [True], dbus_interface='org.freedesktop.DBus.Mock')";
 
-/// Gives logind the limit that `unattended-upgrades` sets, and systemd a `KillUnit` that reloads it.
+/// Gives logind the limit of `unattended-upgrades`, and systemd a `KillUnit` that reloads it.
 /// As logind.conf(5) says, the drop-in with the last name wins.
 const SERVE_RELOADS: &str = r#"mock = {'dbus_interface': 'org.freedesktop.DBus.Mock'}
 manager.AddProperty('org.freedesktop.login1.Manager', 'InhibitDelayMaxUSec',

@@ -16,8 +16,8 @@ use crate::selection;
 
 /// The kubeconfig lists whose entries are keyed by name.
 const NAMED: [&str; 3] = ["clusters", "contexts", "users"];
-/// The fields that a restart replaces or removes, by list and key of the entry: the server's address,
-/// and whatever would conflict with the renewed CA and credentials. All others are the user's.
+/// The fields that a restart replaces or removes, by list and key of the entry: the address, and
+/// whatever would conflict with the renewed CA and credentials. All others are the user's.
 const RENEWED: [(&str, &str, &str); 3] = [
     (
         "clusters",
@@ -651,7 +651,8 @@ mod tests {
                     "tls-server-name": "api.test", "future-field": 1}}],
             "contexts": [{"name": "other", "context": {"namespace": "other"}},
                 {"name": "knarr", "context": {"namespace": "shop", "user": "oidc"}}],
-            "users": [{"name": "knarr", "user": {"token": "old", "as": "viewer"}}, {"name": "oidc"}],
+            "users": [{"name": "knarr", "user": {"token": "old", "as": "viewer"}},
+                {"name": "oidc"}],
         });
         fs::write(&file, old.to_string()).expect("written");
 

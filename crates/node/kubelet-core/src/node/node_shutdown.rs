@@ -13,8 +13,8 @@ use crate::pod::Rejection;
 
 const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
 
-/// The file that raises logind's limit on shutdown delays, until the next boot. The drop-in with the
-/// last name wins, in any directory: upstream's `99-kubelet.conf` loses to that of
+/// The file that raises logind's limit on shutdown delays, until the next boot. The drop-in with
+/// the last name wins, in any directory: upstream's `99-kubelet.conf` loses to that of
 /// `unattended-upgrades`.
 pub const LOGIND_DROP_IN: &str = "/run/systemd/logind.conf.d/zz-knarr.conf";
 
