@@ -73,6 +73,11 @@ fn unbound<'a>(cache: &'a InformerCache, class: &str) -> impl Iterator<Item = Ke
     cache.by_index(CLAIMS, &UNBOUND, class).map(|claim| Key::new(CLAIMS, claim.key.clone()))
 }
 
+fn delays_binding(cache: &InformerCache, class: &str) -> bool {
+    let class = cache.get(STORAGE_CLASSES, &ObjectKey::new("", class));
+    class.is_some_and(|class| class.facts::<StorageClass>().waits())
+}
+
 /// The key of a class, if it has both unbound claims and free volumes.
 fn key_to_match(cache: &InformerCache, class: &str) -> Option<Key> {
     let has_both =
@@ -103,7 +108,9 @@ fn keys_of_volume(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let former = former.and_then(|claim| cache.get(CLAIMS, &claim.key()));
     keys.extend(former.and_then(|claim| class_key_of(cache, claim)));
 
-    let free = delta.versions().map(facts).filter(|volume| volume.claim.is_none());
+    // Claims with delayed binding do not wait for a particular free volume.
+    let old = delta.old.map(facts).filter(|volume| !delays_binding(cache, &volume.class));
+    let free = old.into_iter().chain(delta.new.map(facts)).filter(|volume| volume.claim.is_none());
     for class in BTreeSet::from_iter(free.map(|volume| &*volume.class)) {
         keys.extend(key_to_match(cache, class).into_iter().chain(unbound(cache, class)));
     }
@@ -154,7 +161,7 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 /// Gives each waiting claim of a class, oldest first, the matching free volume with the fewest
 /// access modes, and then the least capacity. With delayed binding, the scheduler chooses instead.
 fn reserve_free_volumes(cache: &InformerCache, class: &ObjectKey, ctx: &Ctx<'_>) -> Plan {
-    if cache.get(STORAGE_CLASSES, class).is_some_and(|it| it.facts::<StorageClass>().waits()) {
+    if delays_binding(cache, &class.name) {
         return Plan::none();
     }
 
