@@ -179,6 +179,28 @@ fn graceful_restart_keeps_routes_only_if_both_sides_support_it() {
     }
 }
 
+/// RFC 4760, 8: a family is exchanged only if both sides have announced it.
+#[test]
+fn end_of_rib_is_sent_only_for_the_families_of_the_router() {
+    let cases: [(_, &[&str]); 3] = [
+        ("0001 0001", &["0017 02 0000 0000"]),
+        ("0002 0001", &["001e 02 0000 0007 900f0003 0002 01"]),
+        // EVPN.
+        ("0019 0046", &[]),
+    ];
+
+    for (family, markers) in cases {
+        let open = format!("0029 01 04 fc00 005a c0000209 0c 02 0a 0104 {family} 4002 0078");
+        let graceful = Speaker { restart_seconds: Some(120), ..speaker() };
+        let mut session = Session::new(graceful, Time::ZERO);
+        session.receive(&[message(&open), message(KEEPALIVE)].concat(), Time::ZERO).unwrap();
+        session.take_output();
+
+        session.set_routes(&Routes::new());
+        assert_eq!(sent_messages(&mut session), Vec::from_iter(markers.iter().map(|it| hex(it))));
+    }
+}
+
 #[test]
 fn unexpected_peer_asn_is_rejected() {
     let mut session = Session::new(Speaker { peer_asn: 1, ..speaker() }, Time::ZERO);

@@ -127,12 +127,12 @@ impl Open {
             }
             each(capabilities, |capability, value| {
                 match (capability, value) {
-                    // The address family (1 is IPv4, 2 is IPv6), for unicast.
-                    (MULTIPROTOCOL, [0, afi, _, 1]) => {
+                    // The address family (1 is IPv4, 2 is IPv6), and 1 for unicast.
+                    (MULTIPROTOCOL, _) => {
                         has_multiprotocol = true;
                         let [ipv4, ipv6] = &mut open.supported_families;
-                        *ipv4 |= *afi == 1;
-                        *ipv6 |= *afi == 2;
+                        *ipv4 |= matches!(value, [0, 1, _, 1]);
+                        *ipv6 |= matches!(value, [0, 2, _, 1]);
                     }
                     (FOUR_OCTETS, [a, b, c, d]) => {
                         open.four_octets = true;
@@ -173,11 +173,16 @@ fn message(kind: u8, body: &[u8]) -> Vec<u8> {
 /// The largest restart time that fits its 12 bits.
 const MAX_RESTART: u16 = 0x0FFF;
 
-/// The End-of-RIB markers of both families.
-pub(super) fn end_of_routes() -> Vec<u8> {
-    let v4 = Attributes::default().update(&[], &[]);
-    let v6 = Attributes::default().put(OPTIONAL, MP_UNREACH_NLRI, &[0, 2, 1]).update(&[], &[]);
-    [v4, v6].concat()
+/// The End-of-RIB markers of the families that the peer has announced. One of another family is an
+/// error to some routers.
+pub(super) fn end_of_routes(open: &Open) -> Vec<u8> {
+    let marker = |family| match family {
+        Family::V4 => Attributes::default().update(&[], &[]),
+        Family::V6 => {
+            Attributes::default().put(OPTIONAL, MP_UNREACH_NLRI, &[0, 2, 1]).update(&[], &[])
+        }
+    };
+    Family::ALL.into_iter().filter(|family| takes(open, *family)).flat_map(marker).collect()
 }
 
 pub(super) fn open(speaker: &Speaker) -> Vec<u8> {

@@ -259,7 +259,7 @@ impl Session {
             && self.speaker.restart_seconds.is_some()
             && open.has_graceful_restart
         {
-            self.output.extend(message::end_of_routes());
+            self.output.extend(message::end_of_routes(&open));
         }
         self.sent_initial_routes = true;
     }
