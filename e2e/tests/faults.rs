@@ -32,3 +32,9 @@ fn data_survives_an_undo_during_a_power_cut_and_two_failing_disks() {
     let rounds = "--faults undo:a1,power_cut:s1 --faults broken_disk:s1,read_only_disk:s2";
     run(&format!("--network ipv6-only --agents 1 --hold 10 {rounds}"));
 }
+
+#[test]
+fn bgp_router_avoids_a_partitioned_server_and_a_partitioned_agent() {
+    let rounds = "--faults partition:s2,restart:a1 --faults partition:a1,one_way_partition:s3";
+    run(&format!("--network bgp --agents 1 --hold 5 {rounds}"));
+}

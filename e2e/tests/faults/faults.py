@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 import workloads
 from cluster import DATA_DIR, Cluster
 from machine import FREEZE, SHUTDOWN, THAW, Machine
-from network import POOL
+from network import POOL, ROUTED
 from support import attempt, retry, shell, wait_until
 from traffic import FORCE_DELETED, Traffic, get
 
@@ -40,8 +40,16 @@ def pause(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None
     machine.resume()
 
 
+def is_avoided(cluster: Cluster, machine: Machine) -> bool:
+    """Whether a machine's BGP route is gone, or has the longer AS path of a last resort."""
+    routes = shell(f"birdc -s {cluster.work}/bird.ctl show route all")
+    return not re.search(rf"as_path: 64513\s+\S*next_hop: {re.escape(machine.address)}\s", routes)
+
+
 def partition(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
     machine.drop_packets(*cluster.network.from_machines())
+    if cluster.network.pool_subnet == ROUTED:
+        wait_until(f"the router avoids {machine.name}", lambda: is_avoided(cluster, machine), 15)
     yield
     machine.pass_packets()
 

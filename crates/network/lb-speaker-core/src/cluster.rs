@@ -149,7 +149,7 @@ pub struct Cluster {
     announced: BTreeMap<IpAddr, Announced>,
     revisions: Revisions,
     /// See [`Self::bgp_neighbours`].
-    neighbours: BTreeSet<Peer>,
+    neighbours: BTreeMap<String, Peer>,
 }
 
 impl Cluster {
@@ -165,7 +165,7 @@ impl Cluster {
             owners: BTreeMap::new(),
             announced: BTreeMap::new(),
             revisions: Revisions::default(),
-            neighbours: BTreeSet::new(),
+            neighbours: BTreeMap::new(),
         }
     }
 
@@ -238,17 +238,22 @@ impl Cluster {
         self.layer2().filter(|(_, candidates)| candidates.contains(&self.node_name))
     }
 
-    /// The nodes from which this one learns that its rules are stale, if there is a BGP pool.
-    pub(crate) fn bgp_neighbours(&self) -> &BTreeSet<Peer> {
-        &self.neighbours
+    /// The nodes from which this one learns that it is stale or isolated, if there is a BGP pool.
+    pub(crate) fn bgp_neighbours(&self) -> impl Iterator<Item = Peer> {
+        self.neighbours.values().copied()
+    }
+
+    /// Whether one of [`Self::bgp_neighbours`] should send heartbeats.
+    pub(crate) fn has_ready_bgp_neighbour(&self) -> bool {
+        self.neighbours.keys().any(|name| self.is_ready(name))
     }
 
     /// The next nodes by name on this node's subnet. NotReady ones count: a node that has lost the
     /// API becomes NotReady, and needs its neighbours most.
-    fn find_neighbours(&self) -> BTreeSet<Peer> {
+    fn find_neighbours(&self) -> BTreeMap<String, Peer> {
         let has_bgp = self.pools.iter().any(|(_, pool)| pool.announcement == Announcement::Bgp);
         if !has_bgp {
-            return BTreeSet::new();
+            return BTreeMap::new();
         }
 
         let is_near = |peer: &Peer| self.is_on_network(&self.node_name, peer.address) == Some(true);
@@ -257,7 +262,7 @@ impl Cluster {
         let (after, before): (Vec<_>, Vec<_>) =
             others.partition(|(name, _)| **name > *self.node_name);
 
-        let ring = || after.iter().chain(&before).map(|(_, peer)| *peer);
+        let ring = || after.iter().chain(&before).map(|(name, peer)| ((*name).to_owned(), *peer));
         ring().take(NEIGHBOURS_PER_SIDE).chain(ring().rev().take(NEIGHBOURS_PER_SIDE)).collect()
     }
 
@@ -316,8 +321,13 @@ impl Cluster {
 
     /// This node's BGP peers, by name.
     pub fn routers(&self) -> impl Iterator<Item = (&str, &BgpPeer)> {
+        self.routers_of(&self.node_name)
+    }
+
+    /// A node's BGP peers, by name.
+    pub fn routers_of(&self, node: &str) -> impl Iterator<Item = (&str, &BgpPeer)> + use<'_> {
         let has_pools = self.pools.iter().any(|(_, pool)| pool.announcement == Announcement::Bgp);
-        let node = self.nodes.get(&self.node_name).into_iter();
+        let node = self.nodes.get(node).into_iter();
         node.flat_map(move |node| {
             let selects = move |router: &BgpPeer| {
                 (has_pools || router.advertise_pod_cidrs) && node.peers_with(router)

@@ -24,7 +24,7 @@ pub struct Duties {
     pub successors: BTreeSet<Peer>,
     /// The candidates that rank above it for some address.
     pub predecessors: BTreeSet<Peer>,
-    /// The nodes with which it exchanges reports only to compare their rules, for BGP.
+    /// The nodes with which it exchanges reports only to assess itself, for BGP.
     pub neighbours: BTreeSet<Peer>,
 }
 
@@ -37,7 +37,7 @@ impl Duties {
             return duties;
         }
 
-        duties.neighbours.clone_from(cluster.bgp_neighbours());
+        duties.neighbours.extend(cluster.bgp_neighbours());
         for (address, candidates) in cluster.own_elections() {
             let rank = candidates.iter().take_while(|name| *name != cluster.node_name()).count();
             let election = Election { cluster, peers, own, contact, now, address, rank };

@@ -13,8 +13,9 @@ use crate::Time;
 use crate::cluster::Cluster;
 use crate::heartbeat::{Health, MAX_NETWORKS, Peers, Report, SILENCE};
 
-/// How long a node may lack a route, or a change that another has. A moved address breaks its
-/// connections, so a busy node gets more time than a dead one.
+/// How long a node may lack a route or a change that another has, or be isolated before it tells
+/// its routers. A moved address breaks its connections, so a busy node gets more time than a dead
+/// one.
 const MAX_LAG: Duration = Duration::from_secs(2);
 
 /// After this much silence a node stops defending its addresses, unless it reaches the API. That is
@@ -52,12 +53,19 @@ pub struct HealthCheck {
     /// A revision that this node lacks, and since when it knows that.
     missing: Option<(u64, Time)>,
     lacks_route_since: Option<Time>,
+    isolated_since: Option<Time>,
+    is_last_resort: bool,
 }
 
 impl HealthCheck {
     /// Whether the caller has to ask the API for [`Host::reaches_api`].
     pub fn needs_api_check(&self) -> bool {
         self.is_silent
+    }
+
+    /// Whether BGP routers should prefer other nodes, as of the last report.
+    pub fn is_last_resort(&self) -> bool {
+        self.is_last_resort
     }
 
     /// The node's report at this time.
@@ -79,9 +87,17 @@ impl HealthCheck {
             false => Contact::Confirmed,
         };
 
-        let health = if silence >= SILENCE && host.reaches_api == Some(false) {
+        let is_isolated = silence >= SILENCE && host.reaches_api == Some(false);
+        let is_stale = is_behind || lacks_route || host.are_rules_failing;
+        self.isolated_since = is_isolated.then(|| self.isolated_since.unwrap_or(now));
+        // Losing the peers that showed a node to be behind does not make it current.
+        self.is_last_resort = is_stale
+            || self.isolated_since.is_some_and(|since| now >= since + MAX_LAG)
+            || (self.is_last_resort && contact == Contact::Doubtful);
+
+        let health = if is_isolated {
             Health::Isolated
-        } else if is_behind || lacks_route || host.are_rules_failing {
+        } else if is_stale {
             Health::StaleRules
         } else {
             Health::Healthy
@@ -96,7 +112,8 @@ impl HealthCheck {
     /// For how long it has expected a heartbeat in vain.
     fn silence(&mut self, cluster: &Cluster, peers: &Peers, now: Time) -> Duration {
         let mut rivals = cluster.own_elections().flat_map(|(_, candidates)| candidates);
-        if !rivals.any(|name| name != cluster.node_name() && cluster.is_ready(name)) {
+        let has_rival = rivals.any(|name| name != cluster.node_name() && cluster.is_ready(name));
+        if !has_rival && !cluster.has_ready_bgp_neighbour() {
             self.expecting_since = None;
             return Duration::ZERO;
         }

@@ -60,6 +60,10 @@ fn mac(number: u8) -> Mac {
     [2, 0, 0, 0, 0, number]
 }
 
+fn bgp_node(number: u8) -> String {
+    format!("node n{number} {{address: 198.51.100.{number}, links: 198.51.100.0/24}}")
+}
+
 impl Lan {
     fn of_nodes(count: u8) -> Self {
         let mut lan = Self::default();
@@ -70,6 +74,25 @@ impl Lan {
         lan.api.line("pool lan {addresses: [192.0.2.0/24]}");
         lan.api.line(&format!("service mail {{ingress: [{ADDRESS}]}}"));
         lan
+    }
+
+    /// Nodes on one subnet, with a BGP pool.
+    fn of_bgp_nodes(count: u8) -> Self {
+        let mut lan = Self::of_nodes(count);
+        (1..=count).for_each(|number| lan.api.line(&bgp_node(number)));
+        lan.api.line("pool lan {addresses: [192.0.2.0/24], announcement: BGP}");
+        lan
+    }
+
+    /// Runs for `time`, and returns the nodes that routers should then avoid.
+    fn last_resorts_after(&mut self, time: Time) -> Vec<u8> {
+        let deadline = self.now + time;
+        while self.now < deadline {
+            self.step();
+        }
+
+        let avoided = self.machines.iter().filter(|(_, it)| it.health_check.is_last_resort());
+        avoided.map(|(number, _)| *number).collect()
     }
 
     /// The first is the leader.
@@ -337,19 +360,37 @@ fn node_without_a_route_to_an_endpoint_stands_back() {
 
 #[test]
 fn bgp_node_learns_from_its_neighbours_that_it_is_stale() {
-    let mut lan = Lan::of_nodes(8);
-    let node = |n| format!("node n{n} {{address: 198.51.100.{n}, links: 198.51.100.0/24}}");
-    (1..=8).for_each(|n| lan.api.line(&node(n)));
-    lan.api.line("pool lan {addresses: [192.0.2.0/24], announcement: BGP}");
+    let mut lan = Lan::of_bgp_nodes(8);
     lan.api.line("cut n1");
     lan.api.line("ready mail n3");
-    lan.api.line(&node(1).replace('}', ", ready: false}"));
+    lan.api.line(&bgp_node(1).replace('}', ", ready: false}"));
 
-    while lan.now < FAILOVER + SECOND {
-        lan.step();
-    }
+    assert_eq!(lan.last_resorts_after(FAILOVER + SECOND), [1]);
     let stale = lan.machines.iter().filter(|(_, it)| it.health == Some(Health::StaleRules));
     assert_eq!(Vec::from_iter(stale.map(|(number, _)| *number)), [1]);
+
+    lan.machine(1).drops_heartbeats = true;
+    lan.machine(1).has_no_api = true;
+    for _ in 0..50 {
+        assert_eq!(lan.last_resorts_after(INTERVAL), [1], "it is no better without neighbours");
+    }
+}
+
+#[test]
+fn isolated_bgp_node_is_a_last_resort() {
+    for count in [2, 3, 8] {
+        let mut lan = Lan::of_bgp_nodes(count);
+        lan.machine(2).has_no_api = true;
+        assert_eq!(lan.last_resorts_after(10 * SECOND), [0; 0], "it still hears its neighbours");
+
+        lan.machine(2).drops_heartbeats = true;
+        assert_eq!(lan.last_resorts_after(4 * SECOND), [2]);
+
+        lan.machine(2).has_no_api = false;
+        assert_eq!(lan.last_resorts_after(SECOND), [0; 0], "it only has a firewall");
+        lan.machine(2).has_no_api = true;
+        assert_eq!(lan.last_resorts_after(SECOND), [0; 0], "one failed request moves no route");
+    }
 }
 
 #[test]

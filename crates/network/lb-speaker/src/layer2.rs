@@ -132,10 +132,9 @@ impl Announcer {
         }
     }
 
-    /// Whether BGP routers should prefer other nodes. Silence does not count here: a neighbour of
-    /// an earlier release sends no reports, and a change of the routes breaks connections.
+    /// Whether BGP routers should prefer other nodes.
     pub(crate) fn is_last_resort(&self) -> bool {
-        self.health == Health::StaleRules || *self.are_rules_failing.borrow()
+        self.health_check.is_last_resort() || *self.are_rules_failing.borrow()
     }
 
     /// Tells the other candidates that this node is leaving.
