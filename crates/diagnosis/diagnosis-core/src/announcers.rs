@@ -28,6 +28,8 @@ enum Role {
     HolderWithoutLink,
     Advertiser,
     LastResort,
+    IsolatedLastResort,
+    WithoutSession,
     Standby,
     WithoutLink,
     Isolated,
@@ -35,6 +37,8 @@ enum Role {
     /// A candidate without a complete status: of an earlier release, or just started.
     Unreported,
     NoCandidate,
+    /// It cannot know that it is not Ready, if it is cut off from the API.
+    UnreadyAdvertiser,
     Excluded(Exclusion),
 }
 
@@ -75,12 +79,13 @@ pub(crate) fn of_address(
     let exclusions = view.exclusions(address);
     let mut by_role = BTreeMap::<Role, Vec<&str>>::new();
     for node in &nodes {
-        let annotation = node.metadata().annotation(SPEAKER_STATUS);
-        let status = annotation.and_then(|text| serde_json::from_str(text).ok());
+        let status = status_of(node);
+        let has_router = view.routers_of(node.name()).next().is_some();
         let is_candidate = candidates.iter().any(|name| name == node.name());
         let role = match (exclusions.get(node.name()), announcement) {
+            (Some(Exclusion::NotReady), Announcement::Bgp) if has_router => Role::UnreadyAdvertiser,
             (Some(exclusion), _) => Role::Excluded(*exclusion),
-            (None, Announcement::Bgp) => bgp_role(status.as_ref()),
+            (None, Announcement::Bgp) => bgp_role(status.as_ref(), node.name(), &view),
             (None, Announcement::Layer2) => layer2_role(status.as_ref(), address, is_candidate),
         };
         by_role.entry(role).or_default().push(node.name());
@@ -90,6 +95,10 @@ pub(crate) fn of_address(
         let names = abbreviated_list(names.iter().map(|name| format!("node/{name}")));
         Finding::detail(format!("{names}: {}", describe(*role)))
     });
+    let without_session = by_role.get(&Role::WithoutSession).and_then(|names| names.first());
+    let example = nodes.iter().find(|node| Some(&node.name()) == without_session);
+    let details = details.chain(example.into_iter().flat_map(|it| failed_sessions(it, cluster)));
+
     let is_on_link = nodes.iter().any(|it| view.is_on_network(it.name(), address) == Some(true));
     Some(headline(address, &pool, &by_role, is_on_link).because(details))
 }
@@ -120,10 +129,33 @@ fn speakers_view(
     Some(view)
 }
 
-fn bgp_role(status: Option<&SpeakerStatus>) -> Role {
-    match status.map(|status| status.health) {
-        Some(Health::StaleRules) => Role::LastResort,
-        _ => Role::Advertiser,
+fn status_of(node: &Object<'_>) -> Option<SpeakerStatus> {
+    serde_json::from_str(node.metadata().annotation(SPEAKER_STATUS)?).ok()
+}
+
+/// The BGP sessions that a node reports as down. Its report may outlast a BGPPeer.
+pub(crate) fn failed_sessions(node: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let failures = status_of(node).into_iter().flat_map(|status| status.failed_sessions);
+    let failures = failures.filter(|(router, _)| cluster.find(BGP_PEERS, "", router).is_some());
+    let describe = |(router, cause): (String, String)| {
+        let name = node.name();
+        let message = format!("node/{name} has no BGP session with bgppeer/{router}: {cause}");
+        Finding::new(Code::BgpSessionDown, message)
+            .remedy("compare the BGPPeer with the router's settings for this neighbour")
+    };
+    failures.map(describe).collect()
+}
+
+fn bgp_role(status: Option<&SpeakerStatus>, node: &str, view: &Cluster) -> Role {
+    let Some(status) = status else { return Role::Advertiser };
+    if view.routers_of(node).all(|(router, _)| status.failed_sessions.contains_key(router)) {
+        return Role::WithoutSession;
+    }
+
+    match status.health {
+        Health::Isolated => Role::IsolatedLastResort,
+        Health::StaleRules => Role::LastResort,
+        Health::Healthy => Role::Advertiser,
     }
 }
 
@@ -153,10 +185,14 @@ fn headline(
 ) -> Finding {
     let address = format!("{address} of {}", pool.reference());
     let message = match by_role.first_key_value().map(|(role, names)| (role, &names[..])) {
-        None | Some((Role::Excluded(_), _)) => {
+        None | Some((Role::UnreadyAdvertiser | Role::Excluded(_), _)) => {
             let message = format!("no node may announce {address}");
             return Finding::new(Code::AddressNotAnnounced, message)
                 .remedy("remove one of these reasons for a node that clients can reach");
+        }
+        Some((Role::WithoutSession, _)) => {
+            let message = format!("no node has a BGP session to announce {address}");
+            return Finding::new(Code::AddressNotAnnounced, message);
         }
         Some((Role::HolderWithoutLink, _)) if is_on_link => {
             let message = format!("no node with a live link to its subnet holds {address}");
@@ -169,7 +205,9 @@ fn headline(
         Some((Role::Holder | Role::HolderWithoutLink, _)) => {
             format!("several nodes report that they hold {address}; one may have failed since")
         }
-        Some((Role::Advertiser | Role::LastResort, _)) => format!("{address} is announced by BGP"),
+        Some((Role::Advertiser | Role::LastResort | Role::IsolatedLastResort, _)) => {
+            format!("{address} is announced by BGP")
+        }
         Some(_) => format!("no node reports that it holds {address}"),
     };
     Finding::new(Code::Announcement, message)
@@ -181,6 +219,11 @@ fn describe(role: Role) -> String {
         Role::HolderWithoutLink => "answers for it, but on another subnet",
         Role::Advertiser => "advertises it while its BGP session is up",
         Role::LastResort => "advertises it as a last resort; its rules or routes are not current",
+        Role::IsolatedLastResort => {
+            "advertises it as a last resort; reaches neither a neighbour nor an API server"
+        }
+        Role::WithoutSession => "all its BGP sessions are down",
+        Role::UnreadyAdvertiser => "not Ready; still advertises it if it is only cut off",
         Role::Standby => "stands by, without a known fault",
         Role::WithoutLink => "stands by; has no live link to the address's subnet",
         Role::Isolated => "stands by; reaches neither another candidate nor an API server",

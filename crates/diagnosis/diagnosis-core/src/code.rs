@@ -102,6 +102,7 @@ codes! {
         AuthenticationFailed "A server rejects credentials",
         BackendProtocolMismatch "A backend uses another protocol",
         BackupFailed "A scheduled backup fails or is incomplete",
+        BgpSessionDown "A node has no session with a BGP router",
         BudgetExhausted "A disruption budget is exhausted",
         CarriageReturn "A script has Windows line endings",
         CertificateNotIssued "A certificate is not issued",

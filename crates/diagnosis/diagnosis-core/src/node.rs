@@ -12,8 +12,8 @@ use crate::object::{non_empty, shown_time};
 use crate::references::alternatives;
 use crate::snapshot::Unknown;
 use crate::{
-    Answer, Code, FACTS, Finding, NODES, Object, Snapshot, conditions, disruption, labels,
-    node_paths, quantities,
+    Answer, Code, FACTS, Finding, NODES, Object, Snapshot, announcers, conditions, disruption,
+    labels, node_paths, quantities,
 };
 
 pub(crate) const RUNTIME_CLASSES: Resource = Resource::new("node.k8s.io/v1", "runtimeclasses");
@@ -75,11 +75,15 @@ pub(crate) fn explain(node: &Object<'_>, cluster: &Snapshot) -> Option<Finding> 
         }
     });
 
+    // The report of a node that is not Ready may be old.
+    let failed_sessions =
+        if readiness.is_none() { announcers::failed_sessions(node, cluster) } else { Vec::new() };
     let load = if readiness.is_none() { saturation(node.name(), cluster) } else { None };
     node.finding(Code::NodeUnavailable, "is not fully available for Pods")
         .because(readiness)
         .because(pressure)
         .because(node_paths::of_node(node, cluster))
+        .because(failed_sessions)
         .because(cordon(node, cluster))
         .because(load)
         .if_caused()

@@ -11,7 +11,7 @@ use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::Client;
 use knarr_lb_speaker_core::Cluster;
 use knarr_lb_speaker_core::bgp::{Ended, Problem, Routes, Session, Speaker};
-use knarr_net::{NetError, Network, sign_segments};
+use knarr_net::{HostNetwork, NetError, Network, sign_segments};
 use knarr_network_api_core::bgp_peer::{BgpPeer, PASSWORDS};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
@@ -74,10 +74,14 @@ impl Passwords {
 /// The routers, by name, to which this node's Pod CIDRs are advertised over an established session.
 pub type PodRouters = watch::Sender<BTreeMap<String, IpAddr>>;
 
+/// See [`knarr_lb_speaker_core::SpeakerStatus::failed_sessions`].
+pub(crate) type FailedSessions = watch::Sender<BTreeMap<String, String>>;
+
 /// This node's BGP sessions.
 pub(crate) struct Speakers {
     passwords: Passwords,
     pod_routers: PodRouters,
+    failed_sessions: FailedSessions,
     speakers: BTreeMap<String, SessionHandle>,
     /// The sessions that are closing, by router name.
     leaving: BTreeMap<String, SessionHandle>,
@@ -97,11 +101,17 @@ struct Router {
     peer: BgpPeer,
     node_addresses: Vec<IpAddr>,
     pod_routers: PodRouters,
+    failed_sessions: FailedSessions,
 }
 
 impl Speakers {
-    pub(crate) fn new(passwords: Passwords, pod_routers: PodRouters) -> Self {
-        Self { passwords, pod_routers, speakers: BTreeMap::new(), leaving: BTreeMap::new() }
+    pub(crate) fn new(
+        passwords: Passwords,
+        pod_routers: PodRouters,
+        failed_sessions: FailedSessions,
+    ) -> Self {
+        let (speakers, leaving) = Default::default();
+        Self { passwords, pod_routers, failed_sessions, speakers, leaving }
     }
 
     /// Starts and stops sessions to match the routers, and updates their routes.
@@ -131,6 +141,7 @@ impl Speakers {
                     peer: peer.clone(),
                     node_addresses,
                     pod_routers: self.pod_routers.clone(),
+                    failed_sessions: self.failed_sessions.clone(),
                 };
                 router.start(self.leaving.remove(name), self.passwords.clone())
             });
@@ -162,18 +173,19 @@ impl Router {
     fn start(self, previous: Option<SessionHandle>, passwords: Passwords) -> SessionHandle {
         let nothing = Directive::Routes { routes: Routes::new(), is_last_resort: false };
         let (directive, directives) = watch::channel(nothing);
-        let session = self.clone().run_session(directives, passwords);
+        let router = self.clone();
         let mut task = JoinSet::new();
         task.spawn(async move {
             if let Some(mut previous) = previous {
                 previous.task.join_next().await;
             }
-            session.await;
+            router.run_session(directives, passwords).await;
+            router.clear_failure();
         });
         SessionHandle { router: self, directive, task }
     }
 
-    async fn run_session(self, mut directives: watch::Receiver<Directive>, passwords: Passwords) {
+    async fn run_session(&self, mut directives: watch::Receiver<Directive>, passwords: Passwords) {
         while !directives.borrow().is_last() {
             let password = match &self.peer.password_key {
                 Some(key) => passwords.get(key.clone()).await.map(Some),
@@ -193,18 +205,31 @@ impl Router {
             }
 
             if let Err(error) = ended {
-                warn!(
-                    router = self.name,
-                    address = %self.peer.address,
-                    why = %error,
-                    "BGP session failed"
-                );
+                self.report_failure(&error);
             }
             tokio::select! {
                 () = tokio::time::sleep(RETRY) => {}
                 Ok(_) = directives.wait_for(Directive::is_last) => return,
             }
         }
+    }
+
+    /// Reports a failure, unless the last attempt ended in the same way.
+    fn report_failure(&self, error: &io::Error) {
+        let cause = error.to_string();
+        let is_new = self.failed_sessions.send_if_modified(|failures| {
+            failures.insert(self.name.clone(), cause.clone()).as_ref() != Some(&cause)
+        });
+
+        if is_new {
+            let (name, address) = (&self.name, self.peer.address);
+            let message = format!("BGP session with {name} at {address} failed: {cause}");
+            HostNetwork::current().warn("BGPSessionFailed", message);
+        }
+    }
+
+    fn clear_failure(&self) {
+        self.failed_sessions.send_if_modified(|failures| failures.remove(&self.name).is_some());
     }
 
     /// Runs one connection to its end.
@@ -282,6 +307,7 @@ impl Router {
         let name = self.name.clone();
         let address = self.peer.address;
         info!(router = name, %address, "BGP session established");
+        self.clear_failure();
         if self.peer.advertise_pod_cidrs {
             self.pod_routers.send_modify(|routers| routers.extend([(name, address)]));
         }

@@ -97,6 +97,7 @@ impl Bird {
             peer,
             node_addresses: Vec::new(),
             pod_routers: PodRouters::default(),
+            failed_sessions: FailedSessions::default(),
         };
 
         knarr_net::inside(&File::open(self.node.path()).unwrap(), || {
@@ -194,7 +195,11 @@ fn deleted_bgp_peer_gets_an_administrative_shutdown() {
     let scenario = async {
         let mut cluster = cluster();
         let runtime = Handle::current();
-        let mut speakers = Speakers::new(Passwords { client, runtime }, PodRouters::default());
+        let mut speakers = Speakers::new(
+            Passwords { client, runtime },
+            PodRouters::default(),
+            FailedSessions::default(),
+        );
         eventually!("a router that listens", socket.exists());
         speakers.reconcile(&cluster, false);
         eventually!("a session", has_session(&socket));

@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use crate::bgp::FailedSessions;
 use crate::pod_routes::RouteCheck;
 use crate::port::{Frame, Port};
 
@@ -44,6 +45,8 @@ pub(crate) struct Announcer {
     /// The input and the output of [`crate::api_check`].
     pub(crate) needs_api_check: watch::Sender<bool>,
     pub(crate) reaches_api: watch::Sender<Option<bool>>,
+    /// For the status.
+    pub(crate) failed_sessions: FailedSessions,
     duties: Duties,
     /// The addresses that it answers for.
     announced: BTreeSet<IpAddr>,
@@ -75,6 +78,7 @@ impl Announcer {
             route_check,
             needs_api_check: watch::Sender::default(),
             reaches_api: watch::Sender::default(),
+            failed_sessions: FailedSessions::default(),
             duties: Duties::default(),
             announced: BTreeSet::new(),
             status: watch::Sender::default(),
@@ -189,7 +193,9 @@ impl Announcer {
         self.announce(now);
 
         let has_duties = self.duties != Duties::default();
-        let status = has_duties.then(|| SpeakerStatus::new(&self.announced, &report));
+        let failed_sessions = self.failed_sessions.borrow().clone();
+        let status = (has_duties || !failed_sessions.is_empty())
+            .then(|| SpeakerStatus::new(&self.announced, &report, failed_sessions));
         self.status.send_if_modified(|old| std::mem::replace(old, status) != *old || is_first);
 
         if !has_duties {

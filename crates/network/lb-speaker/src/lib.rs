@@ -163,8 +163,9 @@ async fn announce(
     let check = api_check::run(client.clone(), is_wanted, announcer.reaches_api.clone());
     tasks.spawn_on(check, &watches.runtime);
 
-    let mut speakers =
-        Speakers::new(Passwords { client, runtime: watches.runtime.clone() }, pod_routers);
+    let passwords = Passwords { client, runtime: watches.runtime.clone() };
+    let mut speakers = Speakers::new(passwords, pod_routers, announcer.failed_sessions.clone());
+    let mut failed_sessions = announcer.failed_sessions.subscribe();
     let mut is_last_resort = announcer.is_last_resort();
     announcer.schedule_reconcile();
     speakers.reconcile(&watches.cluster, is_last_resort);
@@ -175,6 +176,7 @@ async fn announce(
                 announcer.schedule_reconcile();
                 speakers.reconcile(&watches.cluster, is_last_resort);
             }
+            Ok(()) = failed_sessions.changed() => announcer.schedule_reconcile(),
             event = announcer.next() => announcer.handle(event, &watches.cluster).await,
             _ = Phase::Draining.reached(&phase) => break,
         }

@@ -19,8 +19,8 @@ use crate::error::DiagnosisError;
 use crate::object::{metadata, singular};
 use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS};
 use crate::{
-    CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, helm, items, node, node_paths, pod, readiness,
-    server_status,
+    CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, announcers, helm, items, node, node_paths,
+    pod, readiness, server_status,
 };
 
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
@@ -302,6 +302,10 @@ impl<'a> Scan<'a> {
             .partition(|it| is_deleting(it) || suspect.is_none_or(|test| test(it)));
         if resource == NODES {
             suspects.extend(node_paths::blocked_among(&others));
+            let lacks_session = |it: &&Value| {
+                !announcers::failed_sessions(&Object::of(NODES, it), self.cluster).is_empty()
+            };
+            suspects.extend(others.iter().copied().filter(lacks_session));
             let metered = others.iter().copied().take(MAX_METERED_NODES);
             suspects.extend(
                 metered.filter(|it| node::saturation(metadata(it).name(), self.cluster).is_some()),
