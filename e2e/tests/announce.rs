@@ -458,13 +458,32 @@ fn pod_traffic_uses_the_bgp_router_and_falls_back_to_the_tunnel() {
         eventually(PATIENCE, "it knows both", || {
             router.run("ip route").matches("10.42.").count() == 2
         });
-        assert_eq!(run("ip link show type vxlan") + &far.run("ip link show type vxlan"), "");
         assert_eq!(machine.kubectl(&get).trim(), "far");
         let trace = machine.knarr("trace pod/near pod/far:80 @kubeconfig").success();
         assert!(trace.contains("via the BGP router 198.51.100.1"), "{trace}");
 
+        // The far node can neither publish the loss of its session, nor learn of the other's.
+        router.run(
+            "nft add table ip f ; add chain ip f c { type filter hook forward priority 0 ; } ; \
+             add rule ip f c tcp dport 6443 drop",
+        );
+        let birdc =
+            |order| run(&format!("birdc -s {} {order}", machine.path("bird.ctl").display()));
+        birdc("disable far");
+        eventually(PATIENCE, "both tunnel without the API", || {
+            routes().matches("encap").count() == 2
+        });
+        assert_eq!(machine.kubectl(&get).trim(), "far");
+        birdc("enable far");
+        eventually(PATIENCE, "both are back", || routes().matches(".1 dev").count() == 2);
+        router.run("nft delete table ip f");
+
         bird.end(Signal::TERM);
         eventually(PATIENCE, "both go by the tunnel", || routes().matches("encap").count() == 2);
         assert_eq!(machine.kubectl(&get).trim(), "far");
+        eventually(PATIENCE, "`why` names the session", || {
+            let why = machine.knarr("why node/near @kubeconfig").out;
+            why.contains("node/near has no BGP session with bgppeer/near")
+        });
     });
 }

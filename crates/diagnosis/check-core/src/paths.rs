@@ -32,7 +32,7 @@ pub fn tunnel_peers(list: &Value) -> Result<BTreeMap<String, BTreeSet<IpAddr>>, 
         let links: Vec<Cidr> = links.split(',').filter_map(|link| link.parse().ok()).collect();
         let mut plan = table.routes(name, &links);
 
-        // On one link, the probes decide.
+        // On one link and behind BGP routers, the probes decide.
         for path in &plan.paths {
             let state = PathState::between([node, nodes[&*path.node]], path.pods.family());
             if matches!(state, Some(PathState::Tunnel | PathState::TunnelFallback)) {

@@ -13,7 +13,7 @@ use knarr_api_core::ip::Cidr;
 use knarr_client::{Client, ClientError};
 use knarr_informer::{Informers, Scope};
 use knarr_json_core::{Value, json};
-use knarr_net::{HostNetwork, NetError, Network, RouteWatch, TransitGuard};
+use knarr_net::{HostNetwork, NetError, Network, ProbeSources, RouteWatch, TransitGuard};
 use knarr_pod_routes_core::paths::{
     PATH_REPORT, POD_ROUTING, PathReport, PodRouting, Selection, links_annotation,
 };
@@ -271,8 +271,10 @@ impl Routes {
     async fn try_commit(&mut self) -> Result<(), NetError> {
         self.restore_key().await?;
         if self.ensure_key_annotation().await {
-            let links = self.sync().await?;
-            self.done = self.ensure_routers_annotation(&links).await;
+            // Inherited routers need one more commit after the time for their sessions.
+            let is_early = self.started.elapsed() < SESSIONS_BACK;
+            self.sync().await?;
+            self.done = !is_early || self.published_routers().is_empty();
         }
         Ok(())
     }
@@ -294,6 +296,7 @@ impl Routes {
         let selection = self.probe_results.borrow().0.clone();
 
         let mut plan = self.nodes.selected_routes(&self.config.node_name, &links, &selection);
+        plan.note_sessions(&self.routers(&links));
         plan.encrypt(&self.config.cluster_cidrs);
         if self.config.routing.is_some() {
             let foreign = self.network.foreign_routes(&plan.own_pods).await?;
@@ -342,24 +345,27 @@ impl Routes {
         false
     }
 
-    /// Like [`Self::ensure_key_annotation`], for the on-link routers with the node's Pod CIDRs.
-    async fn ensure_routers_annotation(&self, links: &[Cidr]) -> bool {
+    /// The on-link routers that have the node's Pod CIDRs over an established session.
+    fn routers(&self, links: &[Cidr]) -> Vec<IpAddr> {
         let mut routers: Vec<IpAddr> = self.config.pod_routers.borrow().values().copied().collect();
         routers.retain(|router| links.iter().any(|link| link.contains(*router)));
-        if self.nodes.pod_routers(&self.config.node_name).is_none_or(|said| said == routers) {
-            return true;
-        }
-        if routers.is_empty() && self.started.elapsed() < SESSIONS_BACK {
-            return false;
-        }
-        if let Err(error) = self.annotate(json!({POD_ROUTERS: joined(&routers)})).await {
-            warn!(%error, "failed to publish the Node's BGP routers");
-        }
-        false
+        routers
     }
 
-    /// Updates the routes and returns the connected subnets.
-    async fn sync(&mut self) -> Result<Vec<Cidr>, NetError> {
+    /// The routers in the Node's annotation.
+    fn published_routers(&self) -> &[IpAddr] {
+        self.nodes.pod_routers(&self.config.node_name).unwrap_or_default()
+    }
+
+    /// The routers for that annotation. The previous process's stay while sessions may come back.
+    fn routers_to_publish(&self, links: &[Cidr]) -> Vec<IpAddr> {
+        let routers = self.routers(links);
+        let awaits_sessions = routers.is_empty() && self.started.elapsed() < SESSIONS_BACK;
+        if awaits_sessions { self.published_routers().to_vec() } else { routers }
+    }
+
+    /// Updates the routes.
+    async fn sync(&mut self) -> Result<(), NetError> {
         let (links, wanted) = self.plan().await?;
         self.applied.take_if(|applied| *applied != wanted);
         let (plan, mtu) = wanted;
@@ -394,7 +400,7 @@ impl Routes {
         }
         self.installed.clone_from(&plan.routes);
         self.applied = Some((plan, mtu));
-        Ok(links)
+        Ok(())
     }
 
     /// The routes in which the kernel differs from `plan`, apart from the plan's own changes.
@@ -448,17 +454,18 @@ impl Routes {
         self.tunnel_error = error;
     }
 
-    /// Passes the plan's paths to the prober, and the subnets and probe results to the Node.
+    /// Passes the plan's paths to the prober, and the subnets, routers and results to the Node.
     async fn publish(&self, plan: &RoutePlan, links: &[Cidr]) -> Result<(), NetError> {
         // The Node is not registered yet.
         if plan.local_addresses.is_empty() {
             return Ok(());
         }
 
-        let targets = Targets {
-            paths: plan.paths.clone(),
+        let sources = ProbeSources {
             links: self.network.probe_links(&self.config.instance, plan).await?,
+            are_routed: plan.paths.iter().any(|path| path.router.is_some()),
         };
+        let targets = Targets { paths: plan.paths.clone(), sources };
         send_if_changed(&self.probe_targets, Some(targets));
 
         let mut report = self.probe_results.borrow().1.clone();
@@ -467,14 +474,18 @@ impl Routes {
         let routing = if is_encrypted { None } else { self.config.routing };
         let mut sources = self.network.sibling_addresses(&plan.local_addresses).await?;
         sources.truncate(MAX_SOURCE_ADDRESSES);
+        let routers = self.routers_to_publish(links);
         let annotations = json!({
+            POD_ROUTERS: joined(&routers),
             LINKS: links_annotation(links),
             SOURCE_ADDRESSES: joined(&sources),
             POD_ROUTING: routing.map(PodRouting::name),
             PATH_REPORT: report.annotation(),
         });
 
-        if self.nodes.pod_routing(&self.config.node_name) == routing {
+        if self.nodes.pod_routing(&self.config.node_name) == routing
+            && self.published_routers() == routers
+        {
             send_if_changed(&self.annotations, annotations);
         } else {
             // Written even if unchanged: the Node may have lost its annotations.

@@ -63,7 +63,7 @@ pub use nfnetlink::NetfilterError;
 pub use nft::Table;
 pub use nss::use_builtin_nss;
 pub use packet::{DhcpSocket, EthernetLink, NearSocket, Resolution, ResolutionSocket};
-pub use path_socket::PathSocket;
+pub use path_socket::{PathSocket, ProbeSources};
 pub use probe::Scratch;
 pub use routes::{RouteWatch, RoutesChanged};
 pub use socket_options::{Acknowledgements, acknowledgements, prefer_stable_source};

@@ -20,6 +20,15 @@ use crate::packet::link_address;
 /// The capture length, which is enough for a probe.
 const MAX_PACKET: usize = 128;
 
+/// Where probes come from.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProbeSources {
+    /// The indexes of the links on which they arrive.
+    pub links: BTreeSet<u32>,
+    /// Whether some have crossed a router, which lowers their hop limit.
+    pub are_routed: bool,
+}
+
 /// The probe sockets of one IP family.
 #[derive(Debug)]
 pub struct PathSocket {
@@ -31,11 +40,11 @@ pub struct PathSocket {
 }
 
 impl PathSocket {
-    /// Opens the sockets, to receive on the links with these indexes.
+    /// Opens the sockets.
     ///
     /// # Errors
     /// The kernel lacks packet sockets, or the process lacks CAP_NET_RAW.
-    pub fn open(family: Family, links: &BTreeSet<u32>) -> io::Result<Self> {
+    pub fn open(family: Family, sources: &ProbeSources) -> io::Result<Self> {
         let (domain, ether_type) = match family {
             Family::V4 => (Domain::IPV4, 0x0800),
             Family::V6 => (Domain::IPV6, 0x86DD),
@@ -44,18 +53,18 @@ impl PathSocket {
 
         // With no protocol, nothing is received before the filter is attached.
         let receiver = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None)?;
-        receiver.attach_filter(&filter(family, links))?;
+        receiver.attach_filter(&filter(family, sources))?;
         receiver.bind(&link_address(0, ether_type))?;
 
         Ok(Self { family, sender, receiver: UdpSocket::from_std(receiver.into())? })
     }
 
-    /// Replaces the links to receive on.
+    /// Replaces the sources to receive from.
     ///
     /// # Errors
     /// The kernel has no memory for the filter.
-    pub fn set_links(&self, links: &BTreeSet<u32>) -> io::Result<()> {
-        SockRef::from(&self.receiver).attach_filter(&filter(self.family, links))
+    pub fn set_sources(&self, sources: &ProbeSources) -> io::Result<()> {
+        SockRef::from(&self.receiver).attach_filter(&filter(self.family, sources))
     }
 
     /// Waits for a probe. Cancel safe.
@@ -72,7 +81,7 @@ impl PathSocket {
         }
     }
 
-    /// Sends a probe to the node at `next_hop`.
+    /// Sends a probe to the node or router at `next_hop`.
     ///
     /// # Errors
     /// A local shortage, such as of buffers. A probe that a firewall or a missing route stops is no
@@ -99,7 +108,8 @@ impl PathSocket {
 
 /// A classic BPF program that passes only probes. Pods can neither forge one nor fill the socket's
 /// buffer: local ones are on other links, and packets of remote ones have a lower hop limit.
-fn filter(family: Family, links: &BTreeSet<u32>) -> Vec<SockFilter> {
+/// With routed probes, only the token keeps a remote Pod from forging a reply.
+fn filter(family: Family, sources: &ProbeSources) -> Vec<SockFilter> {
     const LOAD_WORD: u16 = 0x20;
     const LOAD_HALF: u16 = 0x28;
     const LOAD_BYTE: u16 = 0x30;
@@ -112,20 +122,21 @@ fn filter(family: Family, links: &BTreeSet<u32>) -> Vec<SockFilter> {
         Family::V4 => (8, 9, 22),
         Family::V6 => (7, 6, 42),
     };
+    let hop_limit =
+        (!sources.are_routed).then_some((LOAD_BYTE, hop_limit_at, PROBE_HOP_LIMIT.into()));
     let required = [
-        (LOAD_BYTE, hop_limit_at, PROBE_HOP_LIMIT.into()),
         (LOAD_BYTE, protocol_at, libc::IPPROTO_UDP.cast_unsigned()),
         (LOAD_HALF, port_at, PROBE_PORT.into()),
     ];
 
     let mut program = Vec::new();
-    for (load, offset, value) in required {
+    for (load, offset, value) in required.into_iter().chain(hop_limit) {
         let skip_if_equal = SockFilter::new(JUMP_IF_EQUAL, 1, 0, value);
         program.extend([statement(load, offset), skip_if_equal, statement(RETURN, 0)]);
     }
 
     program.push(statement(LOAD_WORD, LINK_INDEX));
-    for link in links {
+    for link in &sources.links {
         let skip_unless_equal = SockFilter::new(JUMP_IF_EQUAL, 0, 1, *link);
         program.extend([skip_unless_equal, statement(RETURN, MAX_PACKET as u32)]);
     }

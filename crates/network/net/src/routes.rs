@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use knarr_api_core::ip::{Cidr, Class, Family};
 use knarr_host_network_core::links::Sysctl;
+use knarr_pod_routes_core::paths::Transport;
 use knarr_pod_routes_core::{PodRoute, RouteKind, RoutePlan};
 use nix::net::if_::if_indextoname;
 
@@ -218,7 +219,9 @@ impl Network {
         plan: &RoutePlan,
     ) -> Result<BTreeSet<u32>, NetError> {
         let mut subnets = self.links_of_ranges().await?;
-        subnets.retain(|(_, subnet)| plan.paths.iter().any(|path| subnet.contains(path.next_hop)));
+        subnets.retain(|(_, subnet)| {
+            plan.paths.iter().any(|path| subnet.contains(path.hop(Transport::Direct)))
+        });
 
         let tunnel = self.find(&tunnel::link_name(instance)).await?.map(|link| link.index);
         Ok(subnets.into_iter().map(|(link, _)| link).chain(tunnel).collect())

@@ -1,7 +1,7 @@
 //! Routes to the Pods of other nodes. A node on the same link is reached through its InternalIP
 //! (host-gw), others through a tunnel (VXLAN-GPE, which carries IP without Ethernet frames), so
 //! routers need no Pod routes. If both nodes advertise their ranges by BGP, packets go to the
-//! router unencapsulated. [`crate::paths`] can select the tunnel on the same link too.
+//! router unencapsulated. [`crate::paths`] selects the tunnel where those routes fail.
 //!
 //! A node with a WireGuard key sends only encrypted traffic to remote Pods, so it cannot reach a
 //! node without a key. All nodes decide that from the Node object.
@@ -80,7 +80,7 @@ pub struct RoutePlan {
     pub far: BTreeSet<IpAddr>,
     /// The paths to probe.
     pub paths: Vec<Path>,
-    /// All addresses of the on-link nodes that may start to use the tunnel at any time.
+    /// All addresses of the nodes that may start to use the tunnel at any time.
     pub standby: BTreeSet<IpAddr>,
     /// Whether probes need the tunnel's link, even if no route does.
     pub probes_tunnel: bool,
@@ -126,10 +126,36 @@ impl RoutePlan {
         }
     }
 
+    /// Marks the paths whose router is not among those with which the node has a session.
+    pub fn note_sessions(&mut self, established: &[IpAddr]) {
+        for path in &mut self.paths {
+            path.is_session_down = path.router.is_some_and(|it| !established.contains(&it));
+        }
+    }
+
+    /// The path of a direct route via `gateway`, which is the node itself or a router.
+    fn path(
+        &self,
+        (name, node): (&str, &Node),
+        pods: Cidr,
+        gateway: IpAddr,
+        routing: PodRouting,
+    ) -> Option<Path> {
+        let own_pods = *self.own_pods.iter().find(|it| it.family() == pods.family())?;
+        // `--pod-routing` concerns only nodes on one link.
+        let (next_hop, router, routing) = match node.internal.contains(&gateway) {
+            true => (gateway, None, routing),
+            false => (endpoint(node, &self.local_addresses)?, Some(gateway), PodRouting::Auto),
+        };
+
+        let node = name.into();
+        Some(Path { node, next_hop, router, is_session_down: false, pods, own_pods, routing })
+    }
+
     /// Adds a path to a node, and returns its route.
     fn add_path(&mut self, path: Path, node: &Node, selection: &Selection) -> RouteKind {
         let way = match path.routing.transport(selection.transport(path.pods)) {
-            Transport::Direct => RouteKind::Gateway(path.next_hop),
+            Transport::Direct => RouteKind::Gateway(path.hop(Transport::Direct)),
             Transport::Tunnel => RouteKind::Tunnel(path.next_hop),
         };
 
@@ -198,15 +224,12 @@ impl NodeTable {
                 // The node has not reported its addresses yet.
                 let Some(mut way) = way else { continue };
 
-                // A direct route to the node is a path, which may use the tunnel instead.
-                if let RouteKind::Gateway(next_hop) = way
-                    && node.internal.contains(&next_hop)
+                // A direct route is a path, which may use the tunnel instead.
+                if let RouteKind::Gateway(gateway) = way
                     && let Some(routing) =
                         pair_routing([local_routing, node.routing], server_routing)
-                    && let Some(&own_pods) =
-                        plan.own_pods.iter().find(|it| it.family() == pods.family())
+                    && let Some(path) = plan.path((name, node), *pods, gateway, routing)
                 {
-                    let path = Path { node: name.into(), next_hop, pods: *pods, own_pods, routing };
                     way = plan.add_path(path, node, selection);
                 }
 

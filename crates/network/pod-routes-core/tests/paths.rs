@@ -12,7 +12,7 @@ use knarr_pod_routes_core::paths::Transport::{Direct, Tunnel};
 use knarr_pod_routes_core::paths::{
     POD_ROUTING, Path, PathReport, PathState, Probe, ProbeKind, Prober, Selection,
 };
-use knarr_pod_routes_core::{NodeTable, RouteKind, RoutePlan, tunnel_rules};
+use knarr_pod_routes_core::{NodeTable, POD_ROUTERS, RouteKind, RoutePlan, tunnel_rules};
 use knarr_reconcile_core::Change;
 
 const TICK: Duration = Duration::from_millis(10);
@@ -25,6 +25,8 @@ fn path(local: usize, peer: usize, routing: PodRouting) -> Path {
     Path {
         node: format!("n{peer}"),
         next_hop: format!("10.0.{}.{}", peer / 256, peer % 256).parse().unwrap(),
+        router: None,
+        is_session_down: false,
         pods: pods(peer),
         own_pods: pods(local),
         routing,
@@ -154,6 +156,54 @@ fn both_ends_follow_a_filter_in_one_direction_and_its_removal() {
     assert_eq!(pair.transports(), [Direct; 2]);
     assert_eq!(pair.route_changes, 4);
     assert!(pair.asymmetry < Duration::from_secs(1), "{:?}", pair.asymmetry);
+}
+
+/// The plan of one of two nodes, each behind a router of its own subnet.
+fn routed_plan(end: usize, selection: &Selection) -> RoutePlan {
+    let mut table = NodeTable::default();
+    for index in 0..2 {
+        let node = json!({
+            "metadata": {"name": format!("n{index}"),
+                "annotations": {POD_ROUTING: "auto", POD_ROUTERS: format!("10.0.{index}.1")}},
+            "spec": {"podCIDRs": [pods(index).to_string()]},
+            "status": {"addresses": [{"type": "InternalIP", "address": format!("10.0.{index}.9")}]},
+        });
+        table.apply(&Change::Put(serde_json::to_vec(&node).unwrap().into(), 1)).unwrap();
+    }
+
+    let links = [format!("10.0.{end}.0/24").parse().unwrap()];
+    table.selected_routes(&format!("n{end}"), &links, selection)
+}
+
+#[test]
+fn both_ends_tunnel_while_one_lacks_its_bgp_session_without_a_change_of_the_nodes() {
+    let mut pair = Pair::new(Auto);
+    let set_session = |pair: &mut Pair, end: usize, is_up: bool| {
+        let mut plan = routed_plan(end, &Selection::default());
+        plan.note_sessions(plan.paths[0].router.filter(|_| is_up).as_slice());
+        pair.probers[end].set_paths(&plan.paths, pair.now);
+    };
+    let routes = |pair: &Pair| {
+        [0, 1].map(|end| routed_plan(end, &pair.results[end].0).routes.first().unwrap().to_string())
+    };
+    let native = ["10.42.1.0/24 via 10.0.0.1", "10.42.0.0/24 via 10.0.1.1"];
+
+    set_session(&mut pair, 0, true);
+    set_session(&mut pair, 1, true);
+    pair.run(1, |_, _| true);
+    assert_eq!(routes(&pair), native);
+
+    set_session(&mut pair, 0, false);
+    pair.run(11, |_, _| true);
+    assert_eq!(routes(&pair), native, "the router still has the route");
+
+    pair.run(5, |from, transport| from == 0 || transport == Tunnel);
+    let tunnelled = ["10.42.1.0/24 in packets to 10.0.1.9", "10.42.0.0/24 in packets to 10.0.0.9"];
+    assert_eq!(routes(&pair), tunnelled);
+
+    set_session(&mut pair, 0, true);
+    pair.run(2, |_, _| true);
+    assert_eq!(routes(&pair), native);
 }
 
 #[test]

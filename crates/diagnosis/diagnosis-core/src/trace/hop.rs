@@ -420,9 +420,13 @@ fn node_of<'a>(pod: &Object<'a>) -> &'a str {
     pod.as_pod().spec().node_name()
 }
 
-/// The route to a node on the same link, given the state that its ends report.
+/// The route of a probed path, given the state that its ends report.
 fn describe_path(path: &Path, state: Option<PathState>) -> (Kind, String) {
     let at = path.next_hop;
+    let (kind, direct) = match path.router {
+        Some(router) => (Kind::Router, format!("via the BGP router {router}")),
+        None => (Kind::Gateway, format!("directly via {at}")),
+    };
     let forced = (path.routing == PodRouting::Vxlan).then_some(PathState::Tunnel);
 
     match state.or(forced) {
@@ -430,7 +434,7 @@ fn describe_path(path: &Path, state: Option<PathState>) -> (Kind, String) {
             let cause = state.cause();
             (Kind::Tunnel, format!("tunnelled to UDP port {TUNNEL_PORT} of {at}: {cause}"))
         }
-        Some(state) => (Kind::Gateway, format!("directly via {at}: {}", state.cause())),
-        None => (Kind::Gateway, format!("directly via {at}")),
+        Some(state) => (kind, format!("{direct}: {}", state.cause())),
+        None => (kind, direct),
     }
 }

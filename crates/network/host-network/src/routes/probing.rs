@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use knarr_api_core::ip::Family;
-use knarr_net::{HostNetwork, PathSocket};
+use knarr_net::{HostNetwork, PathSocket, ProbeSources};
 use knarr_pod_routes_core::paths::{Path, PathReport, PathState, Probe, Prober, Selection};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -24,8 +24,7 @@ const RESULT_DELAY_PER_PATH: Duration = Duration::from_micros(200);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Targets {
     pub(crate) paths: Vec<Path>,
-    /// The indexes of the links on which probes arrive.
-    pub(crate) links: BTreeSet<u32>,
+    pub(crate) sources: ProbeSources,
 }
 
 /// Probes until `targets` is closed. `results` starts with the routes that the kernel has.
@@ -118,9 +117,9 @@ impl Sockets {
 
         for family in families {
             match self.open.entry(family) {
-                Entry::Occupied(entry) => entry.get().set_links(&targets.links)?,
+                Entry::Occupied(entry) => entry.get().set_sources(&targets.sources)?,
                 Entry::Vacant(entry) => {
-                    entry.insert(PathSocket::open(family, &targets.links)?);
+                    entry.insert(PathSocket::open(family, &targets.sources)?);
                 }
             }
         }
@@ -144,7 +143,7 @@ impl Sockets {
     /// Sends probes until one fails, as [`Prober::handle_timeout`] requires.
     fn send(&self, probes: impl IntoIterator<Item = (IpAddr, Probe)>) {
         for (next_hop, probe) in probes {
-            let Some(socket) = self.open.get(&Family::of(next_hop)) else { continue };
+            let Some(socket) = self.open.get(&Family::of(probe.source)) else { continue };
             if let Err(error) = socket.send(next_hop, &probe) {
                 debug!(%error, %next_hop, "failed to send a path probe");
                 return;

@@ -1,9 +1,10 @@
-//! Chooses between a direct route and the tunnel for nodes on the same link.
+//! Chooses between a direct route and the tunnel, for nodes on the same link or behind BGP routers.
 //!
 //! Sharing a subnet does not prove that a direct route works: cloud networks drop packets whose
 //! source or destination is not the machine's address. Nodes therefore exchange [`Probe`]s with
 //! Pod addresses, the [`Prober`] chooses a [`Transport`] for each [`Path`], and each Node carries
-//! the result as a [`PathReport`].
+//! the result as a [`PathReport`]. Likewise, a router may lack a node's route while the API, which
+//! would say so, has no quorum.
 //!
 //! Both ends must choose alike, or `rp_filter` drops their packets. They derive the setting from
 //! the same Node objects, and a probe is a round trip, so they also measure the same.
@@ -96,7 +97,7 @@ pub fn links_annotation(links: &[Cidr]) -> String {
     subnets.into_iter().collect::<Vec<_>>().join(",")
 }
 
-/// How packets travel to a node on the same link.
+/// How packets travel along a [`Path`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     /// With their Pod addresses.
@@ -105,17 +106,28 @@ pub enum Transport {
     Tunnel,
 }
 
-/// The path to one Pod CIDR of an on-link node that answers probes.
+/// The path to one Pod CIDR of a node that answers probes, on the same link or behind a router.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Path {
     /// The peer's name.
     pub node: String,
-    /// The peer's on-link address, which is also its tunnel endpoint.
+    /// The peer's tunnel endpoint. Without a router, it is on the link.
     pub next_hop: IpAddr,
+    /// The BGP router that direct packets go to.
+    pub router: Option<IpAddr>,
+    /// Whether this node has no session with that router, which will then drop its route.
+    pub is_session_down: bool,
     /// The peer's Pod CIDR.
     pub pods: Cidr,
     /// This node's Pod CIDR of the same family.
     pub own_pods: Cidr,
     /// The setting that applies to the two nodes.
     pub routing: PodRouting,
+}
+
+impl Path {
+    /// The address to which packets of a transport are sent.
+    pub fn hop(&self, transport: Transport) -> IpAddr {
+        self.router.filter(|_| transport == Transport::Direct).unwrap_or(self.next_hop)
+    }
 }

@@ -99,14 +99,16 @@ impl Session {
         [self.path.routing.preferred()].into_iter().chain(fallback)
     }
 
+    /// Behind a router, the peer may lose its session at any time, and says so through the tunnel.
     fn probes_tunnel(&self) -> bool {
-        self.probed_transports().any(|transport| transport == Transport::Tunnel)
+        self.path.router.is_some()
+            || self.probed_transports().any(|transport| transport == Transport::Tunnel)
     }
 
     fn probe(&self, kind: ProbeKind, transport: Transport, token: u64) -> (IpAddr, Probe) {
         let source = self.path.own_pods.network();
         let destination = self.path.pods.network();
-        (self.path.next_hop, Probe { source, destination, kind, transport, token })
+        (self.path.hop(transport), Probe { source, destination, kind, transport, token })
     }
 
     fn record_reply(&mut self, transport: Transport) {
@@ -147,7 +149,7 @@ impl Session {
     /// Whether the next attempt can wait for the routine interval.
     fn is_settled(&self) -> bool {
         match self.transport == self.path.routing.preferred() {
-            true => self.preferred_misses == 0,
+            true => self.preferred_misses == 0 && !self.path.is_session_down,
             false => self.fallback_replies >= FALLBACK_THRESHOLD,
         }
     }
