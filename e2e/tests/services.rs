@@ -93,6 +93,26 @@ fn kube_proxy_runs_standalone() {
     });
 }
 
+#[test]
+fn node_raises_a_small_conntrack_table() {
+    alone(|machine| {
+        // The table is the real machine's, so files stand in for its sysctls.
+        let [max, buckets] = ["max", "buckets"].map(|name| {
+            let file = machine.path(name);
+            std::fs::write(&file, "7680\n").unwrap();
+            let sysctl = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
+            let mounted = Command::new("mount").arg("--bind").arg(&file).arg(sysctl).status();
+            assert!(mounted.unwrap().success());
+            move || std::fs::read_to_string(&file).unwrap().trim().parse::<u64>().ok()
+        });
+
+        let _up = machine.up();
+        eventually(PATIENCE, "both are raised", || {
+            max() >= Some(131_072) && buckets() >= Some(32_768)
+        });
+    });
+}
+
 fn get(address: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
     write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();

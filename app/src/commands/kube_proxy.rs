@@ -14,6 +14,7 @@ use knarr_config::feature_gates::FeatureGates;
 use knarr_config::monitoring::{InUse, ListenAddress, PROXY_HEALTH_PORT, PROXY_METRICS_PORT};
 use knarr_informer::Informers;
 use knarr_kube_proxy::{Listener, ProxyConfig, ProxyListeners, replace_upstream};
+use knarr_kube_proxy_core::ConntrackSizing;
 use knarr_kube_proxy_core::primary::primary_addresses;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_os::paths::NodePaths;
@@ -52,6 +53,12 @@ pub(crate) struct ProxyFlags {
     /// knarr's own rules are always in nftables.
     #[arg(long, value_name = "MODE", value_parser = ["iptables", "nftables"])]
     pub(crate) proxy_mode: Option<String>,
+    /// Conntrack entries per CPU that the host's table is raised to; 0 leaves it unchanged.
+    #[arg(long, default_value_t = ConntrackSizing::DEFAULT.max_per_core, value_name = "N")]
+    pub(crate) conntrack_max_per_core: u32,
+    /// Minimum number of conntrack entries, whatever the number of CPUs.
+    #[arg(long, default_value_t = ConntrackSizing::DEFAULT.min, value_name = "N")]
+    pub(crate) conntrack_min: u32,
     /// Remove this proxy's rules and exit.
     #[arg(long)]
     pub(crate) cleanup: bool,
@@ -144,6 +151,8 @@ pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(
         local_node_cidrs: Vec::new(),
     };
 
+    let conntrack =
+        ConntrackSizing { max_per_core: flags.conntrack_max_per_core, min: flags.conntrack_min };
     let healthz = &flags.healthz_bind_address;
     let metrics = &flags.metrics_bind_address;
     let listeners = ProxyListeners {
@@ -155,8 +164,8 @@ pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(
     let informers = Informers::new(client);
     let proxy = async {
         match flags.proxy_mode {
-            Some(_) => replace_upstream(config, listeners, informers, shutdown).await,
-            None => knarr_kube_proxy::run(config, listeners, informers, shutdown).await,
+            Some(_) => replace_upstream(config, conntrack, listeners, informers, shutdown).await,
+            None => knarr_kube_proxy::run(config, conntrack, listeners, informers, shutdown).await,
         }
     };
     tokio::select! {

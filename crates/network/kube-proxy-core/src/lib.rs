@@ -12,6 +12,7 @@ extern crate alloc;
 
 mod chains;
 mod conntrack;
+mod conntrack_size;
 mod decode;
 mod endpoint_selection;
 pub mod gateway_service;
@@ -28,6 +29,7 @@ mod transit;
 
 pub use chains::MASQUERADE;
 pub use conntrack::{Flow, captured, stale};
+pub use conntrack_size::{ConntrackSize, ConntrackSizing};
 pub use endpoint_selection::NodeTopology;
 pub use health::{LocalEndpoints, ProxyHealth};
 pub use host_ports::{HostPort, HostPorts, host_ports, outdated};

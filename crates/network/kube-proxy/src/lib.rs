@@ -5,6 +5,7 @@
 //! stay when the proxy exits, so traffic keeps flowing. [`serve_pages`] reports on them, possibly
 //! from another process. [`run`] does both.
 
+mod conntrack_size;
 mod health_server;
 mod latency;
 pub mod loopback;
@@ -18,6 +19,7 @@ use std::sync::Arc;
 
 use knarr_api_core::ip::Cidr;
 use knarr_informer::Informers;
+use knarr_kube_proxy_core::ConntrackSizing;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_net::Table;
 use serde::{Deserialize, Serialize};
@@ -95,11 +97,12 @@ pub fn serve_pages(listeners: ProxyListeners, source: &ReportSource) -> JoinSet<
 /// [`ProxyError`], only at startup.
 pub async fn run(
     config: ProxyConfig,
+    conntrack: ConntrackSizing,
     listeners: ProxyListeners,
     informers: Informers,
     drain: watch::Receiver<bool>,
 ) -> Result<(), ProxyError> {
-    run_with(config, listeners, informers, drain, None).await
+    run_with(config, conntrack, listeners, informers, drain, None).await
 }
 
 /// Like [`run`], but also removes the rules of upstream's kube-proxy once its own are in place.
@@ -108,15 +111,17 @@ pub async fn run(
 /// As [`run`].
 pub async fn replace_upstream(
     config: ProxyConfig,
+    conntrack: ConntrackSizing,
     listeners: ProxyListeners,
     informers: Informers,
     drain: watch::Receiver<bool>,
 ) -> Result<(), ProxyError> {
-    run_with(config, listeners, informers, drain, Some(upstream_rules::remove)).await
+    run_with(config, conntrack, listeners, informers, drain, Some(upstream_rules::remove)).await
 }
 
 async fn run_with(
     config: ProxyConfig,
+    conntrack: ConntrackSizing,
     listeners: ProxyListeners,
     informers: Informers,
     mut drain: watch::Receiver<bool>,
@@ -125,6 +130,7 @@ async fn run_with(
     let status = Arc::<ProxyStatus>::default();
     let mut rules = Rules::open(&config, status.clone())?;
     rules.once_loaded = once_loaded;
+    rules.conntrack = Some(conntrack);
     let _pages = serve_pages(listeners, &status.source());
 
     let runtime = Handle::current();

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use knarr_informer::{Informers, Recorder, Scope};
 use knarr_json_core::json;
-use knarr_kube_proxy_core::{Key, MAX_SERVICE_SIZE, Services};
+use knarr_kube_proxy_core::{ConntrackSizing, Key, MAX_SERVICE_SIZE, Services};
 use knarr_net::TableWatch;
 use knarr_reconcile_core::{Change, Event, EventKind, EventSource};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::{Proxy, ProxyConfig, ProxyError, ProxyStatus};
+use crate::{Proxy, ProxyConfig, ProxyError, ProxyStatus, conntrack_size};
 
 /// The capacity of the queue of watch events.
 const MAX_ITEMS: usize = 1024;
@@ -24,6 +24,8 @@ pub struct Rules {
     node_name: String,
     /// Runs once the kernel has all rules. It may block.
     pub(crate) once_loaded: Option<fn()>,
+    /// Applied once the kernel has all rules.
+    pub(crate) conntrack: Option<ConntrackSizing>,
 }
 
 impl Rules {
@@ -34,12 +36,18 @@ impl Rules {
     pub fn open(config: &ProxyConfig, status: Arc<ProxyStatus>) -> Result<Self, ProxyError> {
         let mut proxy = Proxy::open(config)?.with_status(status);
         let table = proxy.watch()?;
-        Ok(Self { proxy, table, node_name: config.node_name.clone(), once_loaded: None })
+        Ok(Self {
+            proxy,
+            table,
+            node_name: config.node_name.clone(),
+            once_loaded: None,
+            conntrack: Some(ConntrackSizing::DEFAULT),
+        })
     }
 
     /// Keeps the rules current until it is dropped. The watches and Events run on `runtime`.
     pub async fn follow(&mut self, informers: &Informers, runtime: &Handle) -> Infallible {
-        let Self { proxy, table, node_name, once_loaded } = self;
+        let Self { proxy, table, node_name, once_loaded, conntrack } = self;
         let (send, mut items) = mpsc::channel(MAX_ITEMS);
         let mut subscriptions = JoinSet::new();
         let [services, slices] = [Services::SERVICES, Services::SLICES].map(Scope::all);
@@ -57,6 +65,9 @@ impl Rules {
                 let event = too_large(&service);
                 tracing::warn!(%service, "{}", event.message);
                 recorder.record(informers.client(), source.clone(), event);
+            }
+            if let Some(sizing) = conntrack.take_if(|_| proxy.is_loaded()) {
+                conntrack_size::raise(sizing);
             }
             if proxy.is_loaded()
                 && let Some(callback) = once_loaded.take()

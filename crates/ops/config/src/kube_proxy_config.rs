@@ -71,10 +71,11 @@ fn add(parent: &str, key: &Node, node: &Node, out: &mut (Flags, Vec<Error>)) {
     }
 }
 
-/// Whether a value is Go's zero value. Only one pointer field has a zero value with an effect.
+/// Whether a value is Go's zero value. That of some pointer fields has an effect.
 fn is_unset(path: &str, value: &Value) -> bool {
     let zeros = [json!(""), json!(0), json!("0"), json!("0s"), json!(false), json!([]), json!({})];
-    value.is_null() || path != "iptables.localhostNodePorts" && zeros.contains(value)
+    let pointers = ["conntrack.maxPerCore", "conntrack.min", "iptables.localhostNodePorts"];
+    value.is_null() || !pointers.contains(&path) && zeros.contains(value)
 }
 
 /// A value in flag syntax.

@@ -175,6 +175,9 @@ mod tests {
         let expected = "--cluster-cidr=10.0.0.0/8 --hostname-override=a --proxy-mode=iptables";
         assert_eq!(args.unwrap(), format!("{expected} {NO_CONFIG}"));
 
+        let args = expand("kube-proxy", &config("conntrack: {maxPerCore: 0}")).unwrap();
+        assert!(args.contains("--conntrack-max-per-core=0"), "{args}");
+
         for (fields, expected) in [
             ("iptables: {masqueradeAll: true}", "--masquerade-all must be false"),
             ("mode: ipvs", "invalid value 'ipvs'"),
