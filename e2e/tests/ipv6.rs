@@ -51,6 +51,14 @@ fn assert_pod_reaches_the_api(machine: &Machine, cluster_ip: &str) {
     });
 }
 
+/// kubectl verifies the certificate for each address.
+#[track_caller]
+fn assert_api_has_both_families(machine: &Machine) {
+    for host in ["198.51.100.10", &format!("[{ADDRESS}]")] {
+        machine.kubectl(&format!("--server https://{host}:6443 get --raw /readyz"));
+    }
+}
+
 /// Asserts the addresses in an Ingress's status, and that a gateway answers at each.
 #[track_caller]
 fn assert_ingress_addresses(machine: &Machine, expected: &[&str]) {
@@ -89,6 +97,7 @@ fn dual_stack_cluster_works_with_ipv6_first() {
     alone(|machine| {
         add_ipv6();
         let _up = up(machine, IPV6_FIRST);
+        assert_api_has_both_families(machine);
         assert_pod_reaches_the_api(machine, "fd43::1");
         assert_ingress_addresses(machine, &["198.51.100.10", ADDRESS]);
     });
@@ -98,7 +107,12 @@ fn dual_stack_cluster_works_with_ipv6_first() {
 fn dual_stack_cluster_works_with_ipv4_first() {
     alone(|machine| {
         add_ipv6();
+        sh("echo 1 >/proc/sys/net/ipv6/bindv6only");
+        up(machine, IPV4_FIRST).end(Signal::TERM);
+        sh("echo 0 >/proc/sys/net/ipv6/bindv6only");
+
         let _up = up(machine, IPV4_FIRST);
+        assert_api_has_both_families(machine);
         assert_pod_reaches_the_api(machine, "10.43.0.1");
         assert_ingress_addresses(machine, &["198.51.100.10", ADDRESS]);
     });
@@ -109,6 +123,8 @@ fn existing_cluster_is_warned_and_does_not_start_to_listen_on_ipv6() {
     alone(|machine| {
         add_ipv6();
         up(machine, &format!("{IPV6_ONLY} --advertise-address 198.51.100.10")).end(Signal::TERM);
+        // As a release that did not listen on IPv6 has left it.
+        std::fs::remove_file(machine.path("data/pki/listen-ipv6")).unwrap();
 
         let up = up(machine, &format!("{IPV6_FIRST} --forget all"));
         up.until_output("Pods cannot reach the API server", 1);

@@ -32,7 +32,7 @@ pub(crate) async fn run(flags: ServerRoleFlags, shutdown: ShutdownSignal) -> Res
         return process::unless_shutdown(shutdown, run).await.unwrap_or(Ok(()));
     }
 
-    flags.choose_bind_address()?;
+    flags.choose_bind_address(&[])?;
     let mut config = flags.control_plane()?;
     config.has_data_plane = true;
     let tasks = flags.host_tasks(None)?;

@@ -58,7 +58,7 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     let began = Instant::now();
     print_line(format_args!("Starting the control plane in {} …", flags.server.data_dir.display()));
     let (network, local_nodes, offline) = choose_addresses(&mut flags).await?;
-    flags.server.choose_bind_address()?;
+    flags.server.choose_bind_address(&flags.node.node_ip)?;
     let _host_access = host_access::start(&mut flags)?;
     let data_plane = start_data_plane(&mut flags, network.as_ref(), &shutdown)?;
 

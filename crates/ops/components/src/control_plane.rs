@@ -30,7 +30,7 @@ use knarr_process::{pid_file, sd_notify, state_file, version_skew};
 use knarr_reconcile_core::Config;
 use knarr_simulation_core::Settings;
 use nix::sys::socket::setsockopt;
-use nix::sys::socket::sockopt::IpFreebind;
+use nix::sys::socket::sockopt::{IpFreebind, Ipv6V6Only};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -702,10 +702,14 @@ async fn listen(
 ) -> Result<(Vec<TcpListener>, u16), Fatal> {
     let bind = async |ip: IpAddr, port: u16| {
         let address = SocketAddr::new(ip, port);
-        knarr_os::listener::bind(address).await.map_err(|error| port_taken(address, &error))
+        let listener = match ip {
+            IpAddr::V6(any) if any.is_unspecified() => listen_on_both_families(address),
+            _ => knarr_os::listener::bind(address).await,
+        };
+        listener.map_err(|error| port_taken(address, &error))
     };
 
-    let bound = config.bind.ip();
+    let bound = config.socket_address();
     let first = bind(bound, config.bind.port()).await?;
     let port = first.local_addr()?.port();
     let mut listeners = vec![first];
@@ -729,6 +733,15 @@ async fn listen(
         listeners.push(listener.map_err(|error| port_taken(address, &error))?);
     }
     Ok((listeners, port))
+}
+
+/// Binds the IPv6 wildcard for IPv4 too, whatever `net.ipv6.bindv6only` is.
+fn listen_on_both_families(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = TcpSocket::new_v6()?;
+    socket.set_reuseaddr(true)?;
+    setsockopt(&socket, Ipv6V6Only, &false)?;
+    socket.bind(address)?;
+    socket.listen(knarr_os::listener::BACKLOG)
 }
 
 /// Binds an address that this machine may not have yet (`IP_FREEBIND`).

@@ -77,6 +77,16 @@ pub struct ControllersConfig {
 }
 
 impl ControlPlaneConfig {
+    /// The address of the API server's main socket. The IPv6 wildcard also accepts IPv4.
+    pub fn socket_address(&self) -> IpAddr {
+        match self.bind.ip() {
+            any if any.is_unspecified() && self.is_bind_address_derived => {
+                std::net::Ipv6Addr::UNSPECIFIED.into()
+            }
+            bound => bound,
+        }
+    }
+
     /// An address at which other processes of this machine reach the API server.
     pub fn listen_address(&self) -> IpAddr {
         match self.bind.ip() {

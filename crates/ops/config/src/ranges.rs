@@ -71,13 +71,11 @@ impl ServerFlags {
         [&self.cluster_cidr[..], &self.service_cluster_ip_range].concat()
     }
 
-    /// Listens on both IP families if the first Service range is IPv6, because Pods then reach the
-    /// API server by IPv6. A cluster that has run on IPv4 alone is not exposed any further.
-    pub fn choose_bind_address(&mut self) -> Result<(), Fatal> {
-        let primary = self.service_cluster_ip_range.first().map(Cidr::family);
-        let needs_ipv6 = primary == Some(Family::V6)
+    /// Listens on both IP families if a Service range is IPv6. A cluster that has run on IPv4 alone
+    /// is not exposed any further. `node_ips` are those of the server's own node, if they are set.
+    pub fn choose_bind_address(&mut self, node_ips: &[IpAddr]) -> Result<(), Fatal> {
+        let needs_ipv6 = self.service_cluster_ip_range.iter().any(|it| it.family() == Family::V6)
             && self.bind_address == Ipv4Addr::UNSPECIFIED
-            && self.advertise_address.is_none_or(|address| address.is_ipv6())
             && !selection::is_rootless();
 
         if !needs_ipv6 {
@@ -85,9 +83,18 @@ impl ServerFlags {
         }
 
         let is_new = !version_skew::file(&self.data_dir).try_exists()?;
-        if is_new || ipv6_marker(&self.data_dir).try_exists()? {
+        if !is_new && !ipv6_marker(&self.data_dir).try_exists()? {
+            return Ok(());
+        }
+
+        self.is_bind_address_derived = true;
+        let host_addresses = self.gateway_host_addresses(node_ips);
+        self.tls_san.extend(host_addresses.iter().map(ToString::to_string));
+
+        // The bind address also selects the family of the advertised and the peer addresses.
+        let primary = self.service_cluster_ip_range.first().map(Cidr::family);
+        if primary == Some(Family::V6) && self.advertise_address.is_none_or(|it| it.is_ipv6()) {
             self.bind_address = Ipv6Addr::UNSPECIFIED.into();
-            self.is_bind_address_derived = true;
         }
         Ok(())
     }

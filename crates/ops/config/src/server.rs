@@ -49,7 +49,7 @@ pub struct ServerFlags {
     pub kubeconfig: Option<PathBuf>,
     /// Address that the API server listens on.
     ///
-    /// In a new cluster whose first Service range is IPv6, 0.0.0.0 covers both IP families.
+    /// In a new cluster with an IPv6 Service range, 0.0.0.0 covers both IP families.
     #[arg(long, default_value = "0.0.0.0", value_name = "IP")]
     pub bind_address: IpAddr,
     /// See [`Self::choose_bind_address`].
