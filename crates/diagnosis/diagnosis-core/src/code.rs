@@ -201,6 +201,7 @@ codes! {
         NotListening "No process listens on a port",
         ObjectNotFound "An object does not exist",
         OutOfMemory "A container runs out of memory",
+        OutsidePodCidr "A Pod's address is outside the cluster's Pod CIDR",
         OverlappingBudgets "Two disruption budgets select one Pod",
         PathNotRewritten "A backend does not serve an Ingress's path",
         PermissionDenied "A process may not use a file",

@@ -64,6 +64,7 @@ mod object;
 mod owners;
 mod passed_over_volumes;
 mod pod;
+mod pod_cidr;
 mod policies;
 mod policy_rules;
 mod ports;

@@ -12,7 +12,7 @@ use crate::object::non_empty;
 use crate::{
     Code, Finding, NODES, Object, Reference, SERVICE_ACCOUNTS, Snapshot, conditions, copies,
     dependencies, events, facts, inspection, intent, logs, network_policy, passed_over_volumes,
-    quantities, rbac, references, rollouts, scheduling, volumes,
+    pod_cidr, quantities, rbac, references, rollouts, scheduling, volumes,
 };
 
 /// The reasons of Events about the steps before a container is created.
@@ -129,6 +129,7 @@ fn impaired(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         |it: &Finding| !it.is_suspicion || facts::of_pod(pod, cluster).dropped.is_none();
     causes.extend(network_policy::blocked_dns(pod, cluster).filter(is_needed));
     causes.extend(disruptions(pod));
+    causes.extend(pod_cidr::of_pod(pod, cluster));
     causes.extend(inspection::of_pod(pod, cluster));
     causes.extend(passed_over_volumes::of_pod(pod, cluster));
 

@@ -44,7 +44,7 @@ fn basis(code: Code) -> Option<&'static [&'static str]> {
         NodeUnreachable | NodeNotReady | NodePressure | NoRoute | NoNodes | LeaseNotRenewed
         | GatewayUnavailable | GatewayOverloaded | DriverMissing | PodTerminated | Terminating
         | FinalizerPending | ContainerNotStopped | ContainersNotStarted => &[],
-        BgpSessionDown => &[],
+        BgpSessionDown | OutsidePodCidr => &[],
         // Its Event dates a client's request, not the start of the problem.
         RedirectLoop => &[],
         // No edit of the template replaces the Pod.
