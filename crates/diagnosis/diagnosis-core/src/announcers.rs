@@ -80,10 +80,11 @@ pub(crate) fn of_address(
     let mut by_role = BTreeMap::<Role, Vec<&str>>::new();
     for node in &nodes {
         let status = status_of(node);
-        let has_router = view.routers_of(node.name()).next().is_some();
         let is_candidate = candidates.iter().any(|name| name == node.name());
         let role = match (exclusions.get(node.name()), announcement) {
-            (Some(Exclusion::NotReady), Announcement::Bgp) if has_router => Role::UnreadyAdvertiser,
+            (Some(Exclusion::NotReady), _) if view.advertises_if_ready(node.name(), address) => {
+                Role::UnreadyAdvertiser
+            }
             (Some(exclusion), _) => Role::Excluded(*exclusion),
             (None, Announcement::Bgp) => bgp_role(status.as_ref(), node.name(), &view),
             (None, Announcement::Layer2) => layer2_role(status.as_ref(), address, is_candidate),

@@ -419,6 +419,18 @@ impl Cluster {
         excluded.collect()
     }
 
+    /// Whether a node would advertise an address by BGP if it took itself for ready.
+    pub fn advertises_if_ready(&self, name: &str, address: IpAddr) -> bool {
+        let (Some(pool), Some(node)) = (self.pool_of(address), self.nodes.get(name)) else {
+            return false;
+        };
+
+        let node = Node { is_ready: true, ..node.clone() };
+        pool.announcement == Announcement::Bgp
+            && self.routers_of(name).next().is_some()
+            && node.exclusion(name, pool, &self.entries_of_owners(address, pool)).is_none()
+    }
+
     fn entries_of_owners(&self, address: IpAddr, pool: &IpPool) -> Vec<Entries<'_>> {
         let owners = self.owners.get(&address).into_iter().flatten();
         owners.map(|key| self.entries(key, pool)).collect()
