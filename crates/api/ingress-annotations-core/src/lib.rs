@@ -20,6 +20,7 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 use core::net::IpAddr;
 
 use knarr_json_core::Value;
@@ -42,6 +43,8 @@ pub const INGRESS_CLASSES: Resource = Resource::new("networking.k8s.io/v1", "ing
 pub const IGNORE: &str = "network.knarr.io/ignore-annotations";
 /// The predecessor of `spec.ingressClassName`; it takes precedence.
 pub const CLASS: &str = "kubernetes.io/ingress.class";
+/// Is `true` on the default IngressClass.
+pub const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
 /// Marks an IngressClass that the gateway serves because of `--ingress-classes`.
 pub const SERVED_CLASS: &str = "network.knarr.io/served-class";
 /// Marks an Ingress, a Gateway, a ListenerSet or a route that was written by a user who may not do
@@ -265,13 +268,40 @@ pub fn refusal(ingress: &Value) -> Option<String> {
 /// The name of an Ingress's class; empty if it has none.
 pub fn class(ingress: &Value) -> &str {
     let annotation = ingress["metadata"]["annotations"][CLASS].as_str();
+    let annotation = annotation.filter(|name| !name.is_empty());
     annotation.or(ingress["spec"]["ingressClassName"].as_str()).unwrap_or_default()
+}
+
+/// The name of an Ingress's class, or else of the default among `classes`; empty without either.
+///
+/// Admission sets the default only at creation, and an update can remove it again.
+pub fn effective_class<'a>(
+    ingress: &'a Value,
+    classes: impl IntoIterator<Item = &'a Value>,
+) -> &'a str {
+    let named = class(ingress);
+    if !named.is_empty() {
+        return named;
+    }
+
+    let defaults = classes.into_iter().filter_map(|class| {
+        let metadata = &class["metadata"];
+        let created = metadata["creationTimestamp"].as_str().unwrap_or_default();
+        let is_default = metadata["annotations"][DEFAULT_CLASS] == "true";
+        is_default.then_some((metadata["name"].as_str()?, created))
+    });
+    newest_class(defaults).unwrap_or_default()
+}
+
+/// Chooses among default classes as admission does. Each is a name and a `creationTimestamp`.
+pub fn newest_class<'a>(defaults: impl Iterator<Item = (&'a str, &'a str)>) -> Option<&'a str> {
+    defaults.min_by_key(|(name, created)| (Reverse(*created), *name)).map(|(name, _)| name)
 }
 
 /// Why the gateway skips an Ingress whose class has no IngressClass object.
 pub fn missing_class(class: &str) -> String {
     match class {
-        "" => "it has no class".to_string(),
+        "" => "it has no class, and no IngressClass is the default".to_string(),
         "nginx" | "traefik" => format!(
             "IngressClass {class:?} does not exist; to serve it, start the servers with \
              --ingress-classes {class}"

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_ingress_annotations_core::{
-    INGRESS_CLASSES, INGRESSES, Review, class, is_served, missing_class,
+    INGRESS_CLASSES, INGRESSES, Review, class, effective_class, is_served, missing_class,
 };
 use knarr_json_core::Value;
 use knarr_reconcile_core::{
@@ -40,8 +40,10 @@ fn changed(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     }
 }
 
+/// The Ingresses of a changed class, and those without a class, whose default may have changed.
 fn keys_of_class(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let ingresses = cache.by_index(INGRESSES, &BY_CLASS, &delta.latest().key.name);
+    let named = cache.by_index(INGRESSES, &BY_CLASS, &delta.latest().key.name);
+    let ingresses = named.chain(cache.by_index(INGRESSES, &BY_CLASS, ""));
     ingresses.map(|ingress| Key::new(INGRESSES, ingress.key.clone())).collect()
 }
 
@@ -54,7 +56,8 @@ fn reconcile(cache: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
 }
 
 fn warnings(cache: &InformerCache, ingress: &Value) -> Vec<(&'static str, String)> {
-    let name = class(ingress);
+    let classes: Vec<Value> = cache.all(INGRESS_CLASSES).map(|class| class.tree()).collect();
+    let name = effective_class(ingress, &classes);
     let Some(class) = cache.get(INGRESS_CLASSES, &ObjectKey::new("", name)) else {
         // Older controllers serve Ingresses without an IngressClass object.
         let has_address = !api::Ingress(ingress).status().load_balancer().ingress().is_empty();

@@ -9,7 +9,8 @@ use knarr_api_core::ObjectKey;
 use knarr_gateway_core::{ResponseFault, SHARED_HOSTS, SharedHosts};
 use knarr_ingress_annotations_core::{
     CLASS, CONFIG_MAP, CONFIG_MAP_NAMESPACES, DEFAULT_CERTIFICATE, INGRESS_CLASSES, INGRESSES,
-    RESTRICTED_AUTHOR, Review, UnhonouredSetting, class, is_served, unhonoured_settings,
+    RESTRICTED_AUTHOR, Review, UnhonouredSetting, class, effective_class, is_served, missing_class,
+    unhonoured_settings,
 };
 use knarr_views_core::{HTTPIngressPath, IngressClass};
 
@@ -175,7 +176,7 @@ fn names_tls_secret(ingress: &Object<'_>, host: &str) -> bool {
 /// The settings in ingress-nginx's ConfigMap that would protect an Ingress of its class.
 fn nginx_settings(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<UnhonouredSetting> {
     let namespaces = CONFIG_MAP_NAMESPACES.into_iter();
-    let namespaces = namespaces.filter(|_| class(ingress.tree) == "nginx");
+    let namespaces = namespaces.filter(|_| class_name(ingress, cluster) == "nginx");
     let maps = namespaces.filter_map(|namespace| cluster.find(CONFIG_MAPS, namespace, CONFIG_MAP));
     maps.flat_map(|map| unhonoured_settings(map.tree)).collect()
 }
@@ -189,11 +190,23 @@ pub(crate) fn is_foreign(ingress: &Object<'_>, cluster: &Snapshot) -> bool {
     matches!(controller(ingress, cluster), Some(Controller::Other))
 }
 
+/// The name of an Ingress's class, or else of the default class; empty if neither is known.
+fn class_name<'a>(ingress: &Object<'a>, cluster: &'a Snapshot) -> &'a str {
+    match class(ingress.tree) {
+        // The classes are listed only if they are needed.
+        "" => effective_class(ingress.tree, cluster.list(INGRESS_CLASSES, "")),
+        name => name,
+    }
+}
+
 /// `None` until the class has been read.
 fn controller(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Controller> {
-    let name = class(ingress.tree);
+    let name = class_name(ingress, cluster);
     let answer = match name {
-        "" => &Answer::Absent,
+        "" => match cluster.read(&INGRESS_CLASSES.path(""))? {
+            refused @ Answer::Refused(_) => refused,
+            Answer::Found(_) | Answer::Absent => &Answer::Absent,
+        },
         _ => cluster.get(INGRESS_CLASSES, &ObjectKey::new("", name))?,
     };
 
@@ -223,7 +236,7 @@ fn absent_class(ingress: &Object<'_>, name: &str, cluster: &Snapshot) -> Finding
     let finding = Finding { code: Code::ObjectNotFound, ..hints };
     if name.is_empty() {
         let remedy = "set spec.ingressClassName to knarr, or to another controller's class";
-        return Finding { text: "it has no class".into(), ..finding }.remedy(remedy);
+        return Finding { text: missing_class(name), ..finding }.remedy(remedy);
     }
 
     let text = format!("IngressClass {name:?} does not exist");
@@ -414,7 +427,8 @@ fn literal_pattern(path: HTTPIngressPath<'_>) -> Option<Finding> {
 pub(crate) fn ingress_class(object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let controller =
         (!is_served(object.tree)).then(|| object.as_ingress_class().spec().controller())?;
-    let ingresses = cluster.objects(INGRESSES, "").filter(|it| class(it.tree) == object.name());
+    let ingresses =
+        cluster.objects(INGRESSES, "").filter(|it| class_name(it, cluster) == object.name());
     let waiting = abbreviated_list(ingresses.filter(|it| !has_address(it)).map(|it| it.id()));
     if waiting.is_empty() {
         return None;

@@ -104,7 +104,7 @@ pub(crate) fn requests<C: Clone + PartialEq>(
     let (kind, key) = id;
     let is_served = match cluster.ingresses.get(key) {
         Some(ingress) if *kind == Kind::Ingress => {
-            cluster.is_own_class(Kind::IngressClass, ingress.class())
+            cluster.is_own_class(Kind::IngressClass, cluster.effective_class(ingress))
         }
         _ => cluster.listeners.contains_key(id),
     };

@@ -11,7 +11,8 @@ use core::net::IpAddr;
 use knarr_api_core::Resource;
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_ingress_annotations_core::{
-    CONFIG_MAP_NAMESPACES, SERVED_CLASS, UnhonouredSetting, is_token, unhonoured_settings,
+    CONFIG_MAP_NAMESPACES, DEFAULT_CLASS, SERVED_CLASS, UnhonouredSetting, is_token, newest_class,
+    unhonoured_settings,
 };
 use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::gateway_service::Published;
@@ -204,6 +205,8 @@ pub(crate) struct Class {
     pub(crate) has_parameters: bool,
     /// For a class of ingress-nginx, the namespaces that may have its ConfigMap.
     pub(crate) nginx_namespaces: Vec<String>,
+    /// Its `creationTimestamp`, if it is marked as the default.
+    default_since: Option<String>,
 }
 
 impl Class {
@@ -219,10 +222,12 @@ impl Class {
             nginx_namespaces.extend(of_chart.filter(|it| !nginx_namespaces.contains(it)).cloned());
         }
 
+        let is_default = metadata.annotations.get(DEFAULT_CLASS).is_some_and(|it| it == "true");
         Self {
             own_generation: is_ours.then_some(metadata.generation),
             has_parameters: spec.parameters_ref.is_some(),
             nginx_namespaces,
+            default_since: is_default.then_some(metadata.creation_timestamp),
         }
     }
 }
@@ -514,6 +519,18 @@ impl<C: Clone + PartialEq> Cluster<C> {
     /// Whether a class is this gateway's.
     pub(crate) fn is_own_class(&self, kind: Kind, name: &str) -> bool {
         self.class(kind, name).is_some_and(|class| class.own_generation.is_some())
+    }
+
+    /// The name of an Ingress's class, or else of the default class; empty without either.
+    pub(crate) fn effective_class<'a>(&'a self, ingress: &'a Ingress) -> &'a str {
+        if let Some(name) = ingress.class() {
+            return name;
+        }
+
+        let classes = self.classes.get(&Kind::IngressClass).into_iter().flat_map(Objects::iter);
+        let defaults =
+            classes.filter_map(|(key, class)| Some((&*key.name, class.default_since.as_deref()?)));
+        newest_class(defaults).unwrap_or_default()
     }
 
     /// The served IngressClasses of ingress-nginx.

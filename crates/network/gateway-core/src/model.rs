@@ -94,6 +94,11 @@ impl Config {
     }
 }
 
+/// The reference of an Ingress without a class, which a change of any IngressClass can affect.
+fn default_class() -> Id {
+    (Kind::IngressClass, Key::new("", ""))
+}
+
 /// A hostname at a port.
 pub(crate) type Place = (Box<str>, LocalPort);
 
@@ -256,6 +261,10 @@ impl<C: Clone + PartialEq> Model<C> {
                 // Referrers depend on all grants of a namespace, under an empty name.
                 Kind::ReferenceGrant => self.touch(&(kind, Key::new(&key.namespace, ""))),
                 Kind::Middleware | Kind::LegacyMiddleware => self.track_middleware(key),
+                Kind::IngressClass => {
+                    self.touch(&(kind, key));
+                    self.touch(&default_class());
+                }
                 _ => {
                     self.track_needs(&(kind, key.clone()));
                     self.track_internal(kind, &key);
@@ -434,14 +443,16 @@ impl<C: Clone + PartialEq> Model<C> {
         match kind {
             Kind::Ingress => {
                 let Some(ingress) = cluster.ingresses.get(key) else { return Default::default() };
-                let is_ours = cluster.is_own_class(Kind::IngressClass, ingress.class());
+                let class = cluster.effective_class(ingress);
+                let is_ours = cluster.is_own_class(Kind::IngressClass, class);
 
                 let mut offer = if is_ours {
                     ingress.offer(config, cluster, &mut self.expressions)
                 } else {
                     Offer::default()
                 };
-                offer.references.insert((Kind::IngressClass, Key::new("", ingress.class())));
+                offer.references.insert((Kind::IngressClass, Key::new("", class)));
+                offer.references.extend(ingress.class().is_none().then(default_class));
 
                 // The status depends on other claims, and is filled in later.
                 (offer, is_ours.then_some(Value::Null))

@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use knarr_api_core::ObjectKey;
 use knarr_api_core::json::items;
 use knarr_api_core::names::GATEWAY_CONTROLLER;
-use knarr_ingress_annotations_core::{Review, class, missing_class};
+use knarr_ingress_annotations_core::{DEFAULT_CLASS, Review, effective_class, missing_class};
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Change;
 
@@ -137,9 +137,12 @@ fn build_model<C: Clone + PartialEq>(
     let mut model = Model::new(config, settings.read_key_pair, settings.has_certificate);
 
     let names = settings.ingress_classes.iter().map(String::as_str).chain(["knarr"]);
-    let class = |name| {
+    // Without a `creationTimestamp`, knarr's class yields to another controller's default.
+    let class = |name: &str| {
+        let annotations = json!({DEFAULT_CLASS: (name == "knarr").to_string()});
         json!({"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
-            "metadata": {"name": name}, "spec": {"controller": GATEWAY_CONTROLLER}})
+            "metadata": {"name": name, "annotations": annotations},
+            "spec": {"controller": GATEWAY_CONTROLLER}})
     };
     let classes: Vec<Value> = names.map(class).collect();
 
@@ -182,10 +185,9 @@ fn of_ingress(ingress: &Value, update: &StatusUpdate) -> Vec<Problem> {
 
 /// An Ingress whose IngressClass exists is left to that class's controller.
 fn without_class(ingress: &Value, objects: &[&Value]) -> Option<Problem> {
-    let name = class(ingress);
-    let mut classes = objects.iter().filter(|it| is(it, "networking.k8s.io", "IngressClass"));
-    let remedy = if name.is_empty() { "; set spec.ingressClassName" } else { "" };
-    let message = format!("{}{remedy}", missing_class(name));
+    let mut classes =
+        objects.iter().copied().filter(|it| is(it, "networking.k8s.io", "IngressClass"));
+    let name = effective_class(ingress, classes.clone());
     (!classes.any(|class| class["metadata"]["name"] == name))
-        .then(|| Problem::new(ingress, Effect::NotServed, message))
+        .then(|| Problem::new(ingress, Effect::NotServed, missing_class(name)))
 }

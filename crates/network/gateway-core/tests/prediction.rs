@@ -31,7 +31,6 @@ fn prediction_lists_every_outage_and_lost_protection() {
     let expected = [
         "LosesProtection ConfigMap ingress-nginx-controller: knarr ignores global-auth-url",
         "LosesProtection TLSOption default: client certificates will not be required",
-        "NotServed Ingress classless: it has no class",
         "NotServed Ingress sso: router.middlewares: Middleware a/sso: knarr does not implement",
         "NotServed Ingress vpn: traefik.ingress.kubernetes.io/router.entrypoints names none",
         "NotServed Ingress second: The host fine is not served: another namespace owns it",

@@ -70,9 +70,9 @@ pub(crate) fn warnings(data: &Path) -> Result<Vec<String>, Fatal> {
     let classes = objects(&past, "/registry/ingressclasses/")?;
     let ports = reserved_ports(&past)?;
     let is_foreign = |ingress: &Value| {
+        let name = ingress_annotations::effective_class(ingress, &classes);
         classes.iter().any(|class| {
-            class["metadata"]["name"] == ingress_annotations::class(ingress)
-                && !ingress_annotations::is_served(class)
+            class["metadata"]["name"] == name && !ingress_annotations::is_served(class)
         })
     };
 

@@ -117,10 +117,10 @@ struct ServicePort {
 }
 
 impl Ingress {
-    /// The name of its class.
-    pub(crate) fn class(&self) -> &str {
-        let annotation = self.metadata.annotations.get(CLASS);
-        annotation.or(self.spec.ingress_class_name.as_ref()).map_or("", String::as_str)
+    /// The class that it names.
+    pub(crate) fn class(&self) -> Option<&str> {
+        let names = [self.metadata.annotations.get(CLASS), self.spec.ingress_class_name.as_ref()];
+        names.into_iter().flatten().map(String::as_str).find(|name| !name.is_empty())
     }
 
     /// The effect of its annotations.

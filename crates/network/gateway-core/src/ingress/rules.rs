@@ -75,13 +75,14 @@ impl<'a> Rules<'a> {
             errors.push(format!("proxy-ssl-secret: {why}"));
             None
         });
-        errors.extend(lookup.lost_restrictions(ingress.class()));
+        let class = lookup.cluster.effective_class(ingress);
+        errors.extend(lookup.lost_restrictions(class));
         errors.extend(lookup.restricted_backends(ingress.services()));
         if ingress.has_too_many_hosts() {
             errors.push("its rules times its TLS hosts exceed 4096 × 4096; split it".into());
         }
 
-        let is_nginx = ingress.class() == "nginx";
+        let is_nginx = class == "nginx";
         let transport = Transport { tls, ..transport_limits(settings, is_nginx) };
 
         let is_refused = review.is_refused() || !errors.is_empty();
@@ -106,7 +107,7 @@ impl<'a> Rules<'a> {
             has_hsts: settings.hsts.unwrap_or(is_nginx),
             redirects: chain.redirects,
             access: access(chain.sources),
-            https_redirect: https_redirect(review, ingress.class(), &checks),
+            https_redirect: https_redirect(review, class, &checks),
             checks,
             canary: review.is_canary.then(|| Arc::new(canary(settings, lookup))),
             transport: (transport != Transport::default()).then(|| Arc::new(transport)),

@@ -77,7 +77,12 @@ pub fn has_certificate(text: &str) -> bool {
 fn object(kind: Kind, name: &str, rest: &str) -> Value {
     let yaml = || serde_saphyr::from_str::<Value>(rest).unwrap();
     match kind {
-        Kind::IngressClass => json!({"spec": {"controller": rest}}),
+        Kind::IngressClass => {
+            let (controller, mark) = rest.split_once(' ').unwrap_or((rest, ""));
+            let is_default = (mark == "default").to_string();
+            let annotations = json!({"ingressclass.kubernetes.io/is-default-class": is_default});
+            json!({"metadata": {"annotations": annotations}, "spec": {"controller": controller}})
+        }
         Kind::Definition => {
             json!({"metadata": {"annotations": {"gateway.networking.k8s.io/bundle-version": rest}}})
         }
