@@ -9,11 +9,11 @@ use knarr_kube_proxy_core::Key;
 
 use crate::access::Access;
 use crate::checks::Check;
-use crate::rule::{Entry, RequestHead, Rule, TextMatch, WeightedBackend};
+use crate::rule::{Entry, RequestHead, RouteName, Rule, TextMatch, WeightedBackend};
 use crate::steps::Steps;
 
 /// Selects the requests for a rule's second backend.
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Canary {
     /// A header name in lower case.
     pub(crate) header: Option<Box<str>>,
@@ -22,6 +22,8 @@ pub struct Canary {
     pub(crate) cookie: Option<Box<str>>,
     /// The weights of the primary backend and the canary, for all other requests.
     pub(crate) weights: [u32; 2],
+    /// The canary Ingress.
+    pub(crate) route: Arc<RouteName>,
 }
 
 impl Canary {
@@ -52,6 +54,18 @@ impl Canary {
 // Indexes into the backends of a combined rule.
 const PRIMARY_BACKEND: usize = 0;
 const CANARY_BACKEND: usize = 1;
+
+impl Rule {
+    /// The canary Ingress, if the rule has one.
+    pub fn canary_route(&self) -> Option<&Arc<RouteName>> {
+        self.canary.as_ref().map(|canary| &canary.route)
+    }
+
+    /// The object under which the responses of the backend with this index count.
+    pub fn route_of(&self, backend: Option<usize>) -> Option<&Arc<RouteName>> {
+        self.canary_route().filter(|_| backend == Some(CANARY_BACKEND)).or(self.route.as_ref())
+    }
+}
 
 fn backend_for_keyword(value: &str) -> Option<usize> {
     match value {
@@ -104,5 +118,9 @@ fn combine(primary: &Rule, canary: &Rule) -> Option<Rule> {
             ..WeightedBackend::clone(backend)
         })
         .collect();
-    Some(Rule { backends, canary: Some(selection.clone()), ..primary.clone() })
+
+    let is_logged = primary.route.as_ref().is_none_or(|route| route.is_logged);
+    let route = Arc::new(RouteName { is_logged, ..RouteName::clone(&selection.route) });
+    let selection = Canary { route, ..Canary::clone(selection) };
+    Some(Rule { backends, canary: Some(Arc::new(selection)), ..primary.clone() })
 }

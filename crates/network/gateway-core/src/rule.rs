@@ -214,7 +214,7 @@ impl Entry {
 }
 
 /// The object that a rule is from.
-#[derive(Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RouteName {
     /// Its kind.
     pub kind: &'static str,

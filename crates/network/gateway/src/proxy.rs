@@ -21,7 +21,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use knarr_gateway_core::{
     Backend, ClientTls, Decision, Denial, Filters, LocalPort, NoRoute, PathStep, Place, Preflight,
-    Protocol, RequestHead, ResponseFault, Router, Rule, UrlRedirect, WeightedBackend,
+    Protocol, RequestHead, ResponseFault, RouteName, Router, Rule, UrlRedirect, WeightedBackend,
     forwarded_client, is_trusted, normalised, normalised_path, without_port,
 };
 use knarr_http::LingeringBody;
@@ -101,6 +101,11 @@ pub(crate) struct Verdict {
 impl Verdict {
     fn rule(&self) -> &Rule {
         &self.decision.rule
+    }
+
+    /// The object of the chosen backend: the rule's, or its canary.
+    fn route(&self) -> Option<&Arc<RouteName>> {
+        self.rule().route_of(self.chosen)
     }
 
     fn chosen(&self) -> Option<&WeightedBackend> {
@@ -202,7 +207,7 @@ impl Proxy {
             *body = Full::default();
         }
 
-        let route = verdict.as_ref().ok().and_then(|verdict| verdict.rule().route.as_deref());
+        let route = verdict.as_ref().ok().and_then(Verdict::route).map(Arc::as_ref);
         observation.finish(self.client, route, response.status());
         response
     }
@@ -219,7 +224,13 @@ impl Proxy {
 
         let origin = request.headers().get(ORIGIN).cloned();
         let result = self.check_and_forward(verdict, request).await;
-        let result = result.inspect_err(|it| rejections::note(verdict.rule().route.as_ref(), *it));
+        let result = result.inspect_err(|refusal| {
+            if refusal.0 == StatusCode::BAD_GATEWAY {
+                rejections::note_fault(verdict.route(), ResponseFault::BadGateway);
+            }
+            // A canary has the limits of its primary.
+            rejections::note(verdict.rule().route.as_ref(), *refusal);
+        });
         let mut response = result.unwrap_or_else(|(code, message)| answer(code, message));
 
         self.put_hsts(verdict, &mut response);
@@ -469,7 +480,7 @@ impl Proxy {
             response.headers_mut().append(SET_COOKIE, cookie);
         }
         if let Some(fault) = self.fault(verdict, &client_uri, &response) {
-            rejections::note_fault(verdict.rule().route.as_ref(), fault);
+            rejections::note_fault(verdict.route(), fault);
         }
 
         let answer = response.body_mut();

@@ -9,7 +9,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
-use http::StatusCode;
 use knarr_api_core::ObjectKey;
 use knarr_api_core::names::dns1123_subdomain;
 use knarr_client::Client;
@@ -82,12 +81,8 @@ impl Rejection {
 
 static PENDING: LazyLock<Mutex<HashSet<Rejection>>> = LazyLock::new(Mutex::default);
 
-/// Notes that the gateway has answered a request of a route itself.
+/// Notes a refusal, if it is due to one of a route's limits.
 pub(crate) fn note(route: Option<&Arc<RouteName>>, refusal: Refusal) {
-    if refusal.0 == StatusCode::BAD_GATEWAY {
-        note_fault(route, ResponseFault::BadGateway);
-    }
-
     let event = EVENTS.iter().position(|(known, ..)| *known == refusal);
     if let Some((route, event)) = route.filter(|route| route.kind == "Ingress").zip(event) {
         let namespace = route.namespace.to_string();

@@ -276,7 +276,21 @@ impl Client<'_> {
         let is_same_url =
             head.path == "/" && head.query.is_empty() && hosts.all(|it| it == head.host);
         let faults = responses::faults(&route, self.cluster).into_iter();
-        faults.map(|it| it.suspicion_if(!is_same_url)).collect()
+        faults.map(|it| it.suspicion_if(!is_same_url)).chain(self.canary_responses(rule)).collect()
+    }
+
+    /// The failed responses of a rule's canary, which gets only some of the requests.
+    fn canary_responses(&self, rule: &Rule) -> Vec<Finding> {
+        let canary = rule.canary_route().and_then(|name| {
+            self.cluster.objects(INGRESSES, &name.namespace).find(|it| it.name() == &*name.name)
+        });
+        let Some(canary) = canary else { return Vec::new() };
+
+        let findings = responses::faults(&canary, self.cluster).into_iter().map(|fault| {
+            let text = format!("for the canary {}, {}", canary.id(), fault.text);
+            Finding { text, ..fault }.suspicion()
+        });
+        findings.collect()
     }
 
     /// The Ingress or HTTPRoute of a rule.

@@ -100,7 +100,7 @@ impl<'a> Rules<'a> {
         let access = |sources| if is_refused { Access::Refused } else { Access::of(sources) };
 
         let shared = Rule {
-            route: Some(route),
+            route: Some(route.clone()),
             filters: (filters != Filters::default()).then(|| Arc::new(filters)),
             is_grpc: settings.backend_protocol.is_some_and(|protocol| protocol.is_grpc),
             is_nginx,
@@ -109,7 +109,7 @@ impl<'a> Rules<'a> {
             access: access(chain.sources),
             https_redirect: https_redirect(review, class, &checks),
             checks,
-            canary: review.is_canary.then(|| Arc::new(canary(settings, lookup))),
+            canary: review.is_canary.then(|| Arc::new(canary(settings, route, lookup))),
             transport: (transport != Transport::default()).then(|| Arc::new(transport)),
             ..Rule::default()
         };
@@ -310,7 +310,11 @@ fn backend_tls<C: Clone + PartialEq>(
     Ok(Some(Arc::new(tls)))
 }
 
-fn canary<C: Clone + PartialEq>(settings: &Settings, lookup: &mut Lookup<'_, C>) -> Canary {
+fn canary<C: Clone + PartialEq>(
+    settings: &Settings,
+    route: Arc<RouteName>,
+    lookup: &mut Lookup<'_, C>,
+) -> Canary {
     let mut header =
         settings.canary_by_header.as_ref().map(|name| name.to_ascii_lowercase().into());
     let value = match (&settings.canary_by_header_value, &settings.canary_by_header_pattern) {
@@ -329,5 +333,5 @@ fn canary<C: Clone + PartialEq>(settings: &Settings, lookup: &mut Lookup<'_, C>)
     let total = settings.canary_weight_total.unwrap_or(0).max(100);
     let weight = settings.canary_weight.unwrap_or(0).min(total);
     let cookie = settings.canary_by_cookie.clone();
-    Canary { header, value, cookie, weights: [total - weight, weight] }
+    Canary { header, value, cookie, weights: [total - weight, weight], route }
 }

@@ -1,14 +1,18 @@
 //! Tests which requests reach endpoints, and in what form.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use knarr_gateway::Config;
 use knarr_gateway_core::Kind;
+use knarr_json_core::json;
 
 use super::{TO_ECHO, route};
-use crate::world::{Gateway, PATIENCE, echo, endpoint, frames, grpc, read_head};
+use crate::world::{
+    CAPACITY, Gateway, PATIENCE, echo, endpoint, frames, free_port, grpc, read_head,
+};
 
 /// A gateway with one rule, and these endpoints of the Service `echo`.
 pub(super) fn gateway(rule: &str, endpoints: &[SocketAddr]) -> Gateway {
@@ -291,5 +295,39 @@ fn dropped_headers_count_towards_the_size_limit() {
         let result =
             stream.write_all(request.as_bytes()).and_then(|()| stream.read_exact(&mut status));
         assert_eq!(&status == b"HTTP/1.1 200", is_served, "{lines}: {result:?}");
+    }
+}
+
+#[test]
+fn responses_count_under_the_ingress_whose_backend_answered() {
+    let http_port = free_port();
+    let gateway = Gateway::with(Config { http_port, ..Config::default() }, CAPACITY);
+    gateway.put(Kind::IngressClass, "knarr", "{controller: knarr.io/gateway}");
+    let fails = endpoint(|stream| {
+        read_head(stream);
+        stream.write_all(b"HTTP/1.1 500 No\r\ncontent-length: 0\r\n\r\n").unwrap();
+    });
+
+    let canary = json!({"nginx.ingress.kubernetes.io/canary": "true",
+        "nginx.ingress.kubernetes.io/canary-by-header": "x-canary"});
+    for (name, endpoint, annotations) in [("stable", echo(), json!({})), ("new", fails, canary)] {
+        gateway.service(name, &[endpoint]);
+        let backend = json!({"service": {"name": name, "port": {"number": 80}}});
+        let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
+        let spec = json!({"ingressClassName": "knarr",
+            "rules": [{"host": "h", "http": {"paths": paths}}]});
+        let ingress = json!({"metadata": {"annotations": annotations}, "spec": spec});
+        gateway.apply_object(Kind::Ingress, name, ingress);
+    }
+
+    for choice in ["always", "never"] {
+        let mut client = TcpStream::connect(("127.0.0.1", http_port)).unwrap();
+        write!(client, "GET / HTTP/1.1\r\nHost: h\r\nX-Canary: {choice}\r\n\r\n").unwrap();
+        read_head(&mut client);
+    }
+
+    let page = knarr_metrics::recorded(knarr_metrics::gateway::ALL);
+    for series in [r#"name="new",code="5xx"} 1"#, r#"name="stable",code="2xx"} 1"#] {
+        assert!(page.contains(series), "{page}");
     }
 }
