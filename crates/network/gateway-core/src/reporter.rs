@@ -25,6 +25,7 @@ pub struct Reporter {
     predecessors: BTreeMap<String, Duration>,
     /// Whether the reports from before its own are known to be those of ended processes.
     is_alone: bool,
+    has_pod_routes: bool,
 }
 
 impl Reporter {
@@ -32,7 +33,24 @@ impl Reporter {
     pub fn new(gateway: String, process: u64, may_have_predecessor: bool) -> Self {
         let annotation = format!("{REPORT_PREFIX}{process:016x}");
         let is_alone = !may_have_predecessor;
-        Self { gateway, annotation, stored: None, predecessors: BTreeMap::new(), is_alone }
+        Self {
+            gateway,
+            annotation,
+            stored: None,
+            predecessors: BTreeMap::new(),
+            is_alone,
+            has_pod_routes: true,
+        }
+    }
+
+    /// A gateway without routes to Pods removes no other report. It may be a second server with the
+    /// name of a node whose gateway is alive.
+    pub fn set_pod_routes(&mut self, has_pod_routes: bool) {
+        self.has_pod_routes = has_pod_routes;
+    }
+
+    fn removals(&self) -> impl Iterator<Item = (&String, &Duration)> {
+        self.predecessors.iter().filter(|_| self.has_pod_routes)
     }
 
     /// Records the current content of the Lease.
@@ -52,7 +70,7 @@ impl Reporter {
 
     /// The time at which a predecessor's report is to be removed.
     pub fn deadline(&self) -> Option<Duration> {
-        self.predecessors.values().min().copied()
+        self.removals().map(|(_, removal)| *removal).min()
     }
 
     /// Whether the Lease needs the write of [`Self::request`].
@@ -67,7 +85,7 @@ impl Reporter {
             report.map(|report| serde_json::to_string(report).expect("its keys are strings"));
         let mut annotations = json!({});
         annotations[&*self.annotation] = text.map_or(Value::Null, Value::from);
-        for (key, _) in self.predecessors.iter().filter(|(_, removal)| **removal <= now) {
+        for (key, _) in self.removals().filter(|(_, removal)| **removal <= now) {
             annotations[&**key] = Value::Null;
         }
 
@@ -98,6 +116,11 @@ mod tests {
         let mut alone = Reporter::new("a".into(), 1, false);
         alone.observe(Some(lease.clone()), Duration::ZERO);
         assert_eq!(alone.deadline(), Some(Duration::ZERO));
+
+        alone.set_pod_routes(false);
+        assert_eq!(alone.deadline(), None);
+        let patch = alone.request(None, Duration::ZERO).body.unwrap();
+        assert!(!patch.to_string().contains("old"), "{patch}");
 
         let mut reporter = Reporter::new("a".into(), 1, true);
         for second in [0, 70] {

@@ -118,7 +118,8 @@ impl Api {
     }
 
     fn withdraw(&mut self, gateway: &Gateway) {
-        let update = gateway.registrar.withdraw(&self.lease, &decode(&self.lease).unwrap());
+        let stored = decode(&self.lease).unwrap();
+        let update = gateway.registrar.withdraw(&self.lease, &stored, &gateway.instance);
         self.commit(update, Writer::Withdrawn);
     }
 
@@ -249,6 +250,43 @@ fn gateway_without_pod_routes_is_listed_only_while_no_other_has_them() {
 
     gateways[1] = start(&config(2));
     api.run(&mut gateways[..2], 2);
+    assert_eq!(api.endpoints(), ["192.0.2.2:80"]);
+}
+
+/// A gateway without routes to Pods on the host `number`, under the name of the first node.
+fn namesake(number: u8) -> Gateway {
+    let identity = Identity { node_name: Some("node-1".into()), ..config(number).identity };
+    let gateway = start(&Config { identity, ..config(number) });
+    Gateway { instance: gateway.instance.with_pod_routes(false), ..gateway }
+}
+
+#[test]
+fn second_server_with_a_nodes_name_neither_replaces_nor_removes_its_gateway() {
+    let (mut api, [first]) = cluster([config(1)]);
+    let mut gateways = [first, namesake(2)];
+
+    assert_eq!(api.run(&mut gateways, 60), 0);
+    assert_eq!(api.endpoints(), ["192.0.2.1:80"]);
+
+    api.withdraw(&gateways[1]);
+    assert_eq!(api.endpoints(), ["192.0.2.1:80"]);
+}
+
+#[test]
+fn second_server_with_a_nodes_name_does_not_keep_its_dead_gateway_registered() {
+    let (mut api, [_, other]) = cluster([config(1), config(3)]);
+    api.run(&mut [other, namesake(2)], 40);
+    assert_eq!(api.endpoints(), ["192.0.2.3:80"]);
+}
+
+#[test]
+fn node_with_a_new_address_replaces_its_entry_once_it_has_routes() {
+    let (mut api, _) = cluster([config(1)]);
+    let mut moved = [namesake(2)];
+    api.run(&mut moved, 10);
+
+    moved[0].instance = moved[0].instance.clone().with_pod_routes(true);
+    api.run(&mut moved, 1);
     assert_eq!(api.endpoints(), ["192.0.2.2:80"]);
 }
 

@@ -39,7 +39,7 @@ const MAX_ITEMS: usize = 16;
 /// A gateway's registration. Dropping it stops the renewals, and leaves the entry to a successor.
 pub struct Registration {
     client: Client,
-    id: String,
+    instance: Instance,
     ports: watch::Receiver<Option<HostPorts>>,
     task: JoinSet<()>,
 }
@@ -54,11 +54,11 @@ impl Registration {
         serves: watch::Receiver<bool>,
     ) -> Self {
         let instance = Instance::new(config);
-        let id = instance.id();
+        let pod_routes = PodRoutes::new(config);
 
         let mut task = JoinSet::new();
-        task.spawn(run(client.clone(), instance, PodRoutes::new(config), ports.clone(), serves));
-        Self { client, id, ports, task }
+        task.spawn(run(client.clone(), instance.clone(), pod_routes, ports.clone(), serves));
+        Self { client, instance, ports, task }
     }
 
     /// Removes the gateway from the statuses and endpoints, at a final stop.
@@ -68,10 +68,9 @@ impl Registration {
             return;
         }
 
-        let registrar = Registrar::new(self.id);
         let attempts = async {
             loop {
-                match withdraw(&self.client, &registrar).await {
+                match withdraw(&self.client, &self.instance).await {
                     Err(error) if is_race(&error) => sleep(MIN_INTERVAL).await,
                     result => return result,
                 }
@@ -350,11 +349,11 @@ async fn read_lease(client: &Client) -> Result<Option<(Value, Registry)>, Client
     Ok(Some((lease, registry)))
 }
 
-async fn withdraw(client: &Client, registrar: &Registrar) -> Result<(), ClientError> {
+async fn withdraw(client: &Client, instance: &Instance) -> Result<(), ClientError> {
     let objects = Objects::read(client).await?;
     let Some((lease, stored)) = read_lease(client).await? else { return Ok(()) };
 
-    let update = registrar.withdraw(&lease, &stored);
+    let update = Registrar::new(instance.id()).withdraw(&lease, &stored, instance);
     if let Some(request) = &update.request {
         client.request(request).await?;
     }

@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
+use crate::pod_routes::PodRoutes;
 use crate::registration::within;
 use crate::{Controller, TrafficLink};
 
@@ -58,6 +59,7 @@ pub(crate) struct Reports {
     /// The report without its loads.
     header: Report,
     reporter: Reporter,
+    pod_routes: PodRoutes,
     began: Instant,
     /// That of the Lease as last seen. Watch events from before a write are outdated.
     revision: u64,
@@ -73,11 +75,17 @@ impl Reports {
         let Controller { config, client, may_have_predecessor, .. } = controller;
         let process = RandomState::new().hash_one(());
         let gateway = Instance::new(config).id();
+
+        let pod_routes = PodRoutes::new(config);
+        let mut reporter = Reporter::new(gateway.clone(), process, *may_have_predecessor);
+        reporter.set_pod_routes(!pod_routes.are_missing());
+
         Self {
             client: client.clone(),
             link,
             ports,
-            reporter: Reporter::new(gateway.clone(), process, *may_have_predecessor),
+            reporter,
+            pod_routes,
             header: Report { gateway, node: config.identity.node_name.clone(), loads: None },
             began: Instant::now(),
             revision: 0,
@@ -113,6 +121,7 @@ impl Reports {
                 Some((_, change)) = events.recv() => self.observe(&change),
                 Ok(()) = loads.changed() => {}
                 Ok(()) = self.ports.changed() => {}
+                () = self.pod_routes.appeared() => self.reporter.set_pod_routes(true),
                 () = sleep_until(deadline.unwrap_or(self.began)), if deadline.is_some() => {}
             }
         }

@@ -162,6 +162,18 @@ impl Instance {
             && other.unbound_web_ports() <= self.unbound_web_ports()
     }
 
+    /// Whether `other` has none of its host's addresses, although it may have its ID.
+    pub(super) fn is_on_another_host(&self, other: &Self) -> bool {
+        self.host_addresses != other.host_addresses
+            && !self.host_addresses.iter().any(|ip| other.host_addresses.contains(ip))
+    }
+
+    /// Whether `holder`, the entry under its ID, keeps that ID. A second server with the name of an
+    /// existing node cannot register the Node, and so gets no routes to Pods.
+    pub(super) fn is_displaced_by(&self, holder: &Self) -> bool {
+        self.lacks_pod_routes && !holder.lacks_pod_routes && self.is_on_another_host(holder)
+    }
+
     /// The key in the registry, which a successor shares: the Node, or else the sockets.
     pub fn id(&self) -> String {
         self.node_name.clone().unwrap_or_else(|| {

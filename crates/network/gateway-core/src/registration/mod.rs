@@ -12,7 +12,8 @@
 //! writes. A single gateway has no observer, and does not renew.
 //!
 //! A gateway without routes to Pods registers as not serving while another has them. Every release
-//! reads that field, so gateways of different releases still agree.
+//! reads that field, so gateways of different releases still agree. If the gateway with routes has
+//! the same ID on another host, the one without them does not register at all.
 //!
 //! The caller reads the Services and the slices *before* the Lease, so that an outdated Lease never
 //! replaces what a newer one produced. It sends the request of [`Registrar::plan`], reports the
@@ -129,6 +130,19 @@ impl Registrar {
         instance: &Instance,
         now: Duration,
     ) -> Update {
+        if stored.get(&self.id).is_some_and(|holder| instance.is_displaced_by(holder)) {
+            // A renewal would keep the holder's entry alive after its gateway has died.
+            let registrar = Self::new(self.id.clone());
+            let registry = stored.clone();
+            return Update {
+                request: None,
+                registry,
+                deadline: None,
+                is_yielding: true,
+                registrar,
+            };
+        }
+
         let mut next = self.clone();
         let mut registry = stored.clone();
         next.has_served |= instance.is_serving;
@@ -167,10 +181,10 @@ impl Registrar {
         }
     }
 
-    /// Plans the removal of this gateway.
-    pub fn withdraw(&self, lease: &Value, stored: &Registry) -> Update {
+    /// Plans the removal of this gateway. An entry of another host under its ID stays.
+    pub fn withdraw(&self, lease: &Value, stored: &Registry, instance: &Instance) -> Update {
         let mut registry = stored.clone();
-        registry.remove(&self.id);
+        registry.retain(|id, entry| *id != self.id || instance.is_on_another_host(entry));
 
         Update {
             request: lease_request(lease, stored, &registry),
