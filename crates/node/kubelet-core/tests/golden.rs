@@ -402,7 +402,7 @@ impl Fixture {
             writeln!(out, "{kind} {}: {}", event.reason, event.message).unwrap();
         }
         if let Some(wake) = decision.wake {
-            writeln!(out, "wake {}s", wake.as_second() - time(0).as_second()).unwrap();
+            writeln!(out, "wake {}s", wake.duration_since(time(0)).as_secs_f64()).unwrap();
         }
         if decision.holds_status {
             out.push_str("status held\n");

@@ -2,6 +2,9 @@
 //!
 //! Probe state belongs to one instance of a container and resets on restart. A restarted kubelet
 //! resumes from the reported status, so its restart makes no container unready.
+//!
+//! Until their first success, startup and readiness probes also run between their periods, because
+//! a request may be waiting for the Pod. The failure of such an extra probe has no effect.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -67,6 +70,36 @@ struct Record {
     in_flight: bool,
     /// When the next probe is due.
     next: Timestamp,
+    /// `Some` while the probe also runs between its periods.
+    extra: Option<ExtraProbes>,
+    /// Whether the last probe that began is an extra one.
+    is_extra: bool,
+}
+
+/// The time after the initial delay in which extra probes run; a request waits about as long.
+const EXTRA_WINDOW: SignedDuration = SignedDuration::from_secs(60);
+const MIN_EXTRA_PAUSE: SignedDuration = SignedDuration::from_millis(100);
+/// An `exec` probe starts a process.
+const MIN_EXTRA_EXEC_PAUSE: SignedDuration = SignedDuration::from_secs(1);
+/// The pause is the time that the container has taken so far, divided by this.
+const EXTRA_PAUSE_DIVISOR: i32 = 5;
+
+/// The schedule of the extra probes.
+#[derive(Clone, Copy, Debug)]
+struct ExtraProbes {
+    /// The end of the initial delay.
+    since: Timestamp,
+    next: Timestamp,
+}
+
+impl ExtraProbes {
+    /// The schedule after a probe that begins now; `None` once the window has ended.
+    fn after_probe(self, probe: &Probe, now: Timestamp) -> Option<Self> {
+        let elapsed = now.duration_since(self.since);
+        let shortest = if probe.exec.is_some() { MIN_EXTRA_EXEC_PAUSE } else { MIN_EXTRA_PAUSE };
+        let next = after(now, shortest.max(elapsed / EXTRA_PAUSE_DIVISOR));
+        (SignedDuration::ZERO..EXTRA_WINDOW).contains(&elapsed).then_some(Self { next, ..self })
+    }
 }
 
 /// Probe results. Soft state: if lost, it is rebuilt from the Pod's reported status.
@@ -204,6 +237,10 @@ impl Probes {
             let next = after(started_at, seconds(probe.initial_delay_seconds, 0));
             // A startup probe stops after its first success.
             let done = kind == ProbeKind::Startup && healthy == Some(true);
+            // Several successes in a row must stay a period apart.
+            let has_extra = kind != ProbeKind::Liveness
+                && healthy != Some(true)
+                && probe.success_threshold.is_none_or(|count| count <= 1);
 
             self.records.insert(
                 key,
@@ -215,6 +252,8 @@ impl Probes {
                     done,
                     in_flight: false,
                     next,
+                    extra: has_extra.then_some(ExtraProbes { since: next, next }),
+                    is_extra: false,
                 },
             );
         }
@@ -250,14 +289,13 @@ impl Probes {
             let longest =
                 seconds(probe.period_seconds, 10).max(seconds(probe.initial_delay_seconds, 0));
             record.next = record.next.min(after(now, longest));
-            if record.next > now {
-                due.wake = Some(due.wake.map_or(record.next, |wake| wake.min(record.next)));
+            let next = record.extra.map_or(record.next, |extra| extra.next.min(record.next));
+            if next > now {
+                due.wake = Some(due.wake.map_or(next, |wake| wake.min(next)));
                 continue;
             }
 
-            record.in_flight = true;
-            // Count from now: missed probes are not made up.
-            record.next = after(now, seconds(probe.period_seconds, 10));
+            record.begin(probe, now);
             due.actions.push(Action::Probe {
                 name: container.name.clone(),
                 kind,
@@ -286,6 +324,12 @@ impl Probes {
             Outcome::Failure(_) => Some(false),
             Outcome::Error(_) => None,
         };
+        if healthy == Some(true) {
+            record.extra = None;
+        } else if record.is_extra {
+            return None;
+        }
+
         if !record.done
             && let Some(healthy) = healthy
         {
@@ -297,6 +341,17 @@ impl Probes {
 }
 
 impl Record {
+    fn begin(&mut self, probe: &Probe, now: Timestamp) {
+        self.in_flight = true;
+        self.is_extra = self.next > now;
+        self.extra = self.extra.and_then(|extra| extra.after_probe(probe, now));
+
+        if !self.is_extra {
+            // Count from now: missed probes are not made up.
+            self.next = after(now, seconds(probe.period_seconds, 10));
+        }
+    }
+
     fn apply_result(&mut self, kind: ProbeKind, healthy: bool, probe: &Probe) {
         self.times = if self.last == Some(healthy) { self.times.saturating_add(1) } else { 1 };
         self.last = Some(healthy);
