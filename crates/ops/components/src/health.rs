@@ -1,8 +1,8 @@
-//! Health and metrics endpoints of the controller manager and the scheduler.
+//! Health and metrics endpoints of the controller manager, the scheduler and a separate gateway.
 //!
-//! As upstream, they use HTTPS with a self-signed certificate, and the API server decides who may
-//! read metrics. Without `--authentication-kubeconfig`, a standalone component also serves plain
-//! HTTP without authentication on the same port, which existing scrapers rely on.
+//! As upstream, the first two use HTTPS with a self-signed certificate, and the API server decides
+//! who may read metrics. Without `--authentication-kubeconfig`, a standalone component also serves
+//! plain HTTP without authentication on the same port, which existing scrapers rely on.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use knarr_http::{Authorizer, LingeringBody, Refusal, gzip, serve_connection};
 use knarr_json_core::json;
 use knarr_kube_proxy::Listener;
 use knarr_metrics::zpages::Component;
-use knarr_metrics::{CONTENT_TYPE, health_checked, slis_page, zpage};
+use knarr_metrics::{CONTENT_TYPE, component_page, gateway, health_checked, slis_page, zpage};
 use knarr_pki::{Clients, Identity};
 use knarr_process::fatal::Fatal;
 use tokio::net::{TcpListener, TcpStream};
@@ -36,6 +36,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const REBIND: Duration = Duration::from_secs(1);
 /// The first byte of a TLS connection.
 const TLS_HANDSHAKE: u8 = 22;
+const NOT_FOUND: &str = "404 page not found\n";
 
 /// Binds a health or metrics port.
 pub async fn listen(
@@ -112,10 +113,31 @@ pub async fn bind(
         None => knarr_pki::self_signed(&identity)?,
     };
     let tls = knarr_pki::server_config(&serving, clients)?.into();
-    Ok(serve(listener, Arc::new(Server { subject, authorizer: Authorizer::default(), tls })))
+    let server = Arc::new(Server { subject, authorizer: Authorizer::default(), tls });
+    Ok(serve(listener, move |stream| handle_connection(stream, server.clone())))
 }
 
-async fn serve(listener: Option<Listener>, server: Arc<Server>) {
+/// Serves the metrics of a gateway in this process, until it is dropped. Like kube-proxy's, they
+/// use plain HTTP without authentication.
+pub async fn serve_gateway_metrics(listener: Option<Listener>) {
+    let handle = |request: Request<LingeringBody>| {
+        let page = match request.uri().path() {
+            "/metrics" => (200, component_page(String::new(), gateway::ALL)),
+            _ => (404, NOT_FOUND.to_owned()),
+        };
+        encoded(response(page), gzip::is_wanted_for_metrics(&request))
+    };
+
+    serve(listener, move |stream| async move {
+        serve_connection(stream, handle, std::future::pending()).await.ok()
+    })
+    .await;
+}
+
+async fn serve<F>(listener: Option<Listener>, handle: impl Fn(TcpStream) -> F)
+where
+    F: Future<Output = Option<()>> + Send + 'static,
+{
     let Some(listener) = listener else { return std::future::pending().await };
     let listener = listener.await;
 
@@ -124,7 +146,7 @@ async fn serve(listener: Option<Listener>, server: Arc<Server>) {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(handle_connection(stream, server.clone()));
+                    connections.spawn(handle(stream));
                 }
                 Err(error) => {
                     debug!(%error, "failed to accept a connection");
@@ -212,7 +234,7 @@ impl Server {
                 health_checked(path, true);
                 (200, "ok".to_owned())
             }
-            _ => (404, "404 page not found\n".to_owned()),
+            _ => (404, NOT_FOUND.to_owned()),
         }
     }
 }
