@@ -1,19 +1,23 @@
 //! Request and response bodies, with timeouts.
 
+use std::error::Error as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 use knarr_http::LingeringBody;
 use tokio::time::{Instant, Sleep};
 
 use crate::admission::{ExchangeState, ResponseState};
 use crate::buffers::BodyMeter;
+use crate::headers::remove_forwarding;
 use crate::mirrors::{MirrorBody, MirrorFeed};
 use crate::multiplexed::{StreamGuard, bind_upload};
+use crate::replay::ReplayBody;
 use crate::upload::{Phase, Upload};
 
 pub(crate) type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -59,6 +63,14 @@ impl TimedBody {
         self.deadline = Some(self.deadline.map_or(deadline, |other| other.min(deadline)));
     }
 
+    /// Pending until a body for an HTTP/2 endpoint is in a task of its own; see [`bind_upload`].
+    pub(crate) fn poll_bound(&self) -> Poll<()> {
+        match &self.exchange {
+            Some(exchange) if self.stream.is_some() => bind_upload(exchange),
+            _ => Poll::Ready(()),
+        }
+    }
+
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -68,11 +80,7 @@ impl TimedBody {
             return Poll::Ready(timed_out());
         }
 
-        if let Some(exchange) = &self.exchange
-            && self.stream.is_some()
-        {
-            ready!(bind_upload(exchange));
-        }
+        ready!(self.poll_bound());
         let response_state =
             self.exchange.as_ref().map(|exchange| exchange.response_state(cx.waker()));
         if response_state == Some(ResponseState::Aborted) {
@@ -100,7 +108,10 @@ impl TimedBody {
                 exchange.note_upload_progress();
             }
             self.silent_until = None;
-            return Poll::Ready(frame.map(|frame| self.charge(frame?)));
+            return Poll::Ready(frame.map(|frame| match frame {
+                Ok(frame) => self.charge(frame),
+                Err(error) => Err(self.cut_off(error)),
+            }));
         }
 
         // No frame is ready.
@@ -116,6 +127,21 @@ impl TimedBody {
             self.silent_until = None;
         }
         Poll::Pending
+    }
+
+    /// The error for the receiver of a body that its sender has cut off.
+    ///
+    /// hyper would forward the code of an HTTP/2 reset, and clients take `NO_ERROR` or `CANCEL` for
+    /// the end of a response. An error without a source becomes `INTERNAL_ERROR`.
+    fn cut_off(&self, error: hyper::Error) -> Error {
+        let reason = http2_cause(&error).and_then(h2::Error::reason);
+        let is_request = self.exchange.is_some();
+        if is_request && reason == Some(h2::Reason::CANCEL) {
+            return error.into();
+        }
+
+        let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
+        format!("the body is incomplete: {cause}").into()
     }
 
     fn poll_silence(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -134,6 +160,10 @@ impl TimedBody {
     }
 }
 
+pub(crate) fn http2_cause(error: &hyper::Error) -> Option<&h2::Error> {
+    error.source()?.downcast_ref()
+}
+
 /// The error of a body that the pool `buffered_bytes` has cut off.
 #[derive(Debug, thiserror::Error)]
 #[error("the gateway's buffers are full")]
@@ -145,16 +175,33 @@ pub(crate) enum RequestBody {
     Stream(Box<TimedBody>, Vec<MirrorFeed>),
     /// A mirror's copy.
     Copy(MirrorBody),
-    /// Fully buffered.
-    Whole(Bytes),
+    /// Recorded, or partly replayed.
+    Replay(Box<ReplayBody>),
+    /// Fully buffered, with its trailers.
+    Whole(Bytes, Option<Box<HeaderMap>>),
+}
+
+impl Default for RequestBody {
+    fn default() -> Self {
+        Self::Whole(Bytes::new(), None)
+    }
 }
 
 impl RequestBody {
     /// A copy for a retry, if the body is buffered or empty.
     pub(crate) fn try_clone(&self) -> Option<Self> {
         match self {
-            Self::Whole(bytes) => Some(Self::Whole(bytes.clone())),
-            other => other.is_end_stream().then(|| Self::Whole(Bytes::new())),
+            Self::Whole(bytes, trailers) => Some(Self::Whole(bytes.clone(), trailers.clone())),
+            other => other.is_end_stream().then(Self::default),
+        }
+    }
+
+    /// The part that has yet to be read from the client.
+    pub(crate) fn streamed(&mut self) -> Option<&mut TimedBody> {
+        match self {
+            Self::Stream(body, _) => Some(body),
+            Self::Replay(replay) => replay.source.streamed(),
+            Self::Copy(_) | Self::Whole(..) => None,
         }
     }
 
@@ -176,7 +223,12 @@ impl Body for RequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         match &mut *self {
             Self::Stream(body, mirrors) => {
-                let frame = ready!(body.poll(cx)).transpose()?;
+                let mut frame = ready!(body.poll(cx)).transpose()?;
+                if let Some(trailers) = frame.as_mut().and_then(Frame::trailers_mut) {
+                    // Some servers merge trailers into the headers.
+                    remove_forwarding(trailers);
+                }
+
                 let chunk = frame.as_ref().and_then(Frame::data_ref);
                 if let Some(chunk) = chunk {
                     mirrors.retain(|mirror| mirror.send(chunk));
@@ -187,10 +239,11 @@ impl Body for RequestBody {
                 Poll::Ready(frame.map(Ok))
             }
             Self::Copy(copy) => copy.poll(cx),
-            Self::Whole(bytes) => {
-                let bytes = std::mem::take(bytes);
-                Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(bytes))))
+            Self::Replay(replay) => replay.poll(cx),
+            Self::Whole(bytes, trailers) if bytes.is_empty() => {
+                Poll::Ready(trailers.take().map(|trailers| Ok(Frame::trailers(*trailers))))
             }
+            Self::Whole(bytes, _) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
         }
     }
 
@@ -198,7 +251,8 @@ impl Body for RequestBody {
         match self {
             Self::Stream(body, _) => body.body.is_end_stream(),
             Self::Copy(_) => false,
-            Self::Whole(bytes) => bytes.is_empty(),
+            Self::Replay(replay) => replay.is_end_stream(),
+            Self::Whole(bytes, trailers) => bytes.is_empty() && trailers.is_none(),
         }
     }
 
@@ -206,7 +260,8 @@ impl Body for RequestBody {
         match self {
             Self::Stream(body, _) => body.body.size_hint(),
             Self::Copy(_) => SizeHint::default(),
-            Self::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Self::Replay(replay) => replay.size_hint(),
+            Self::Whole(bytes, _) => SizeHint::with_exact(bytes.len() as u64),
         }
     }
 }

@@ -14,6 +14,7 @@ use tracing::debug;
 
 use crate::Current;
 use crate::accept::{ConnectionSlot, holder};
+use crate::client_writer::ResetOnDrop;
 use crate::headers::Forwarded;
 use crate::hold::Hold;
 use crate::http_server::HttpServer;
@@ -81,17 +82,18 @@ impl AcceptedConnection {
 
     async fn serve_protocol(self, opening: Opening, tls: Option<Arc<Tls>>) {
         let client = self.client;
+        let reset = opening.reset.clone();
         match (self.port.1.1, tls) {
             (Protocol::Tls, Some(tls)) => {
                 // Boxed, so that an open connection does not keep the memory of this future.
                 let handshake = Box::pin(self.begin_tls(opening, &tls));
                 match tokio::time::timeout(HANDSHAKE, handshake).await {
-                    Ok(Some(route)) => self.serve_tls(route).await,
+                    Ok(Some(route)) => self.serve_tls(route, reset).await,
                     Ok(None) => debug!(%client, "TLS handshake failed"),
                     Err(_) => debug!(%client, "TLS handshake timed out"),
                 }
             }
-            (Protocol::Http, _) => self.http(opening.replay(), "http", None).await,
+            (Protocol::Http, _) => self.http(opening.replay(), "http", None, reset).await,
             _ => self.join("", opening.replay()).await,
         }
     }
@@ -120,14 +122,14 @@ impl AcceptedConnection {
         Some(TlsRoute::Terminated(Handshake { name, clients, certificates }, Box::new(stream)))
     }
 
-    async fn serve_tls(self, begun: TlsRoute) {
+    async fn serve_tls(self, begun: TlsRoute, reset: ResetOnDrop) {
         match begun {
             TlsRoute::Passthrough(name, stream) => self.join(&name, stream).await,
             TlsRoute::Terminated(handshake, stream) => {
                 let is_stream = self.current.load().stream(self.port, &handshake.name).is_some();
                 match is_stream {
                     true => self.join(&handshake.name, stream).await,
-                    false => self.http(stream, "https", Some(handshake)).await,
+                    false => self.http(stream, "https", Some(handshake), reset).await,
                 }
             }
         }
@@ -196,8 +198,13 @@ impl AcceptedConnection {
         }
     }
 
-    async fn http<S>(self, stream: S, scheme: &'static str, handshake: Option<Handshake>)
-    where
+    async fn http<S>(
+        self,
+        stream: S,
+        scheme: &'static str,
+        handshake: Option<Handshake>,
+        reset: ResetOnDrop,
+    ) where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let Self { port, client, current, pool, open, .. } = self;
@@ -206,7 +213,7 @@ impl AcceptedConnection {
         let outdated = Arc::default();
         let proxy = Proxy { current, port, client, handshake, outdated, forwarded, pool, open };
 
-        if let Err(error) = HttpServer::new(proxy).serve(stream).await {
+        if let Err(error) = HttpServer::new(proxy, reset).serve(stream).await {
             debug!(%client, %error, "connection ended");
         }
     }

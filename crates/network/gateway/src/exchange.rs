@@ -1,5 +1,5 @@
 //! One request and its response: fails over to the next endpoint if one does not accept the
-//! request, and retries if the rule says so.
+//! request, repeats it where that is safe, and retries if the rule says so.
 
 use std::error::Error as _;
 use std::net::{IpAddr, SocketAddr};
@@ -7,12 +7,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::header::{CONTENT_LENGTH, HOST, HeaderValue, TRANSFER_ENCODING};
+use http::header::{CONTENT_LENGTH, HOST, TRAILER};
 use http::uri::Scheme;
 use http::{Request, Response, StatusCode, Uri, Version};
 use http_body::Body;
 use http_body_util::BodyExt;
-use knarr_gateway_core::{Backend, Rule};
+use hyper::client::conn::TrySendError;
+use knarr_gateway_core::{Backend, ConnectionUse, Repeat, Repeats, Rule, SendFailure};
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -22,15 +23,15 @@ use crate::buffers::header_bytes;
 use crate::dial::CONNECT;
 use crate::hold::Hold;
 use crate::http_server::UPLOAD_WINDOW;
-use crate::pool::{Answer, Endpoint, Pool};
+use crate::pool::{Answer, Endpoint, Pool, Sender, has_vanished};
 use crate::proxy::Refusal;
 use crate::quotas::{Holder, OVERLOADED};
-use crate::reachability::is_unreachable;
-use crate::sessions;
+use crate::replay::BodyCopy;
+use crate::{sessions, trailers};
 
 /// The maximum number of endpoints tried for one request.
 const MAX_ENDPOINTS: usize = 5;
-/// Larger bodies are not buffered for retries.
+/// Larger bodies are not kept for retries or repeats.
 pub(crate) const MAX_KEPT: u64 = 64 << 10;
 
 pub(crate) const TIMED_OUT: Refusal =
@@ -113,7 +114,8 @@ impl Exchange<'_> {
                 true => OVERLOADED,
                 false => (StatusCode::BAD_REQUEST, "half a request\n"),
             })?;
-            request = Request::from_parts(head, RequestBody::Whole(body.to_bytes()));
+            let trailers = body.trailers().cloned().map(Box::new);
+            request = Request::from_parts(head, RequestBody::Whole(body.to_bytes(), trailers));
         }
 
         for _ in 0..retry.attempts {
@@ -135,6 +137,7 @@ impl Exchange<'_> {
         mut request: Request<RequestBody>,
         hold: &mut Option<Box<Hold<'_>>>,
     ) -> Outcome {
+        let mut repeats = Repeats::new(request.method().is_idempotent());
         loop {
             let awake = match hold {
                 Some(hold) => Some(hold.backend().await?),
@@ -143,7 +146,9 @@ impl Exchange<'_> {
             let backend = awake.as_deref().unwrap_or(self.backend);
 
             let timeout = self.rule.backend_timeout;
-            request = match with_timeout(timeout, pin!(self.send(backend, request))).await {
+            request = match with_timeout(timeout, pin!(self.send(backend, request, &mut repeats)))
+                .await
+            {
                 Ok(answered) => return Ok(answered),
                 Err(Failure::Final(refusal)) => return Err(refusal),
                 Err(Failure::Retriable(unsent)) => unsent,
@@ -159,7 +164,12 @@ impl Exchange<'_> {
 
     /// Sends a request to an endpoint, and tries the next if it does not accept it.
     #[expect(clippy::result_large_err, reason = "a box would cost an allocation, and save no copy")]
-    async fn send(&self, backend: &Backend, mut request: Request<RequestBody>) -> Attempt {
+    async fn send(
+        &self,
+        backend: &Backend,
+        mut request: Request<RequestBody>,
+        repeats: &mut Repeats,
+    ) -> Attempt {
         let mut endpoints = backend.endpoints.iter().copied();
         let sticky = endpoints.find(|endpoint| self.is_session_endpoint(*endpoint));
         let attempts = self.pool.reachability.attempts(backend, self.turn, sticky);
@@ -170,7 +180,7 @@ impl Exchange<'_> {
             let trust = backend.tls.clone().or_else(rule_tls).map(Trust);
             let endpoint = Endpoint { target, is_http2, trust };
 
-            request = match self.send_to(endpoint, accept_timeout, request).await {
+            request = match self.send_to(endpoint, accept_timeout, request, repeats).await {
                 Ok(response) => return Ok((target.address, response)),
                 Err(Failure::Retriable(unsent)) => unsent,
                 Err(failure) => return Err(failure),
@@ -179,68 +189,103 @@ impl Exchange<'_> {
         Err(Failure::Retriable(request))
     }
 
-    /// Sends a request to one endpoint. The rule's timeout replaces `accept_timeout`.
+    /// Sends a request to one endpoint, and repeats it there as `repeats` allows.
     #[expect(clippy::result_large_err, reason = "a box would cost an allocation, and save no copy")]
     async fn send_to(
         &self,
         endpoint: Endpoint,
         accept_timeout: Duration,
         mut request: Request<RequestBody>,
+        repeats: &mut Repeats,
     ) -> Result<Response<Answer>, Failure> {
-        let timeout = self.rule.transport.as_ref().and_then(|transport| transport.connect_timeout);
+        let mut may_reuse = true;
         loop {
-            let idle = self.pool.take(&endpoint);
-            let was_idle = idle.is_some();
+            let idle = if may_reuse { self.pool.take(&endpoint) } else { None };
+            let connection =
+                ConnectionUse { is_http2: endpoint.is_http2, is_reused: idle.is_some() };
             let mut sender = match idle {
                 Some(sender) => sender,
-                None => {
-                    let holder = Holder::Endpoint(endpoint.target.address);
-                    let slot = self.pool.quotas.backend_connections.acquire(holder);
-                    let slot = slot.map_err(Failure::Final)?;
-
-                    let accept = timeout.unwrap_or(accept_timeout);
-                    let handshake = timeout.unwrap_or(CONNECT);
-                    let connected = self.pool.connect(endpoint.clone(), accept, handshake, slot);
-                    match Box::pin(connected).await {
-                        Ok(sender) => sender,
-                        Err(error) => {
-                            debug!(?endpoint, %error, "failed to connect to an endpoint");
-                            return Err(Failure::Retriable(request));
-                        }
-                    }
-                }
+                None => match Box::pin(self.connect(&endpoint, accept_timeout)).await? {
+                    Some(sender) => sender,
+                    None => return Err(Failure::Retriable(request)),
+                },
             };
 
-            // An endpoint may close an idle connection just as it is reused.
-            let may_repeat = was_idle && request.method().is_idempotent();
-            let copy = if may_repeat { try_clone(&request) } else { None };
-            match sender.send(adapt_to_endpoint(request, &endpoint)).await {
+            let copy = repeats.needs_copy(connection).then(|| {
+                let body = BodyCopy::of(request.body_mut());
+                with_body(&request, body)
+            });
+            let error = match sender.send(adapt_to_endpoint(request, &endpoint)).await {
                 Ok(response) => {
                     let lease = |body| Answer::new(body, self.pool.clone(), endpoint, sender);
                     return Ok(response.map(lease));
                 }
-                Err(mut error) => {
-                    debug!(?endpoint, error = %error.error(), "no response from an endpoint");
-                    let cause = error.error().source().and_then(|it| it.downcast_ref());
-                    let has_vanished = cause.is_some_and(is_unreachable);
-                    if has_vanished {
-                        self.pool.reachability.record_silence(endpoint.target.address);
-                    }
+                Err(error) => error,
+            };
 
-                    // A machine that has vanished may have processed the request first.
-                    let retry = error.take_message().or(copy.filter(|_| !has_vanished));
-                    let is_full = error.error().source().is_some_and(|it| it.is::<BuffersFull>());
-                    // A stale idle connection is retried here, a new one at the next endpoint.
-                    match retry {
-                        Some(unsent) if was_idle => request = unsent,
-                        Some(unsent) => return Err(Failure::Retriable(unsent)),
-                        None if is_full => return Err(Failure::Final(OVERLOADED)),
-                        None => return Err(Failure::Final(NO_RESPONSE)),
-                    }
-                }
+            debug!(?endpoint, error = %error.error(), "no response from an endpoint");
+            if has_vanished(error.error()) {
+                self.pool.reachability.record_silence(endpoint.target.address);
+            }
+
+            // Boxed, so that requests that succeed do not carry its state.
+            let recovery = Box::pin(recover(error, copy, sender, connection, repeats));
+            let (again, repeat) = recovery.await?;
+            request = again;
+            match repeat {
+                Repeat::AnyConnection => {}
+                Repeat::NewConnection => may_reuse = false,
+                Repeat::NextEndpoint => return Err(Failure::Retriable(request)),
             }
         }
     }
+
+    /// Opens a connection; `None` if that fails. The rule's timeout replaces `accept_timeout`.
+    async fn connect(
+        &self,
+        endpoint: &Endpoint,
+        accept_timeout: Duration,
+    ) -> Result<Option<Sender>, Refusal> {
+        let holder = Holder::Endpoint(endpoint.target.address);
+        let slot = self.pool.quotas.backend_connections.acquire(holder)?;
+
+        let timeout = self.rule.transport.as_ref().and_then(|transport| transport.connect_timeout);
+        let accept = timeout.unwrap_or(accept_timeout);
+        let handshake = timeout.unwrap_or(CONNECT);
+        match self.pool.connect(endpoint.clone(), accept, handshake, slot).await {
+            Ok(sender) => Ok(Some(sender)),
+            Err(error) => {
+                debug!(?endpoint, %error, "failed to connect to an endpoint");
+                Ok(None)
+            }
+        }
+    }
+}
+
+/// The request of a failed attempt, and where to send it again.
+async fn recover(
+    mut error: TrySendError<Request<RequestBody>>,
+    copy: Option<Request<BodyCopy>>,
+    sender: Sender,
+    connection: ConnectionUse,
+    repeats: &mut Repeats,
+) -> Result<(Request<RequestBody>, Repeat), Refusal> {
+    let unsent = error.take_message();
+    let failure =
+        if unsent.is_some() { SendFailure::Unsent } else { sender.failure(error.error()) };
+    let is_full = error.error().source().is_some_and(|cause| cause.is::<BuffersFull>());
+    let refusal = if is_full { OVERLOADED } else { NO_RESPONSE };
+
+    let repeat = repeats.after(failure, connection).ok_or(refusal)?;
+    if let Some(request) = unsent {
+        return Ok((request, repeat));
+    }
+
+    // An HTTP/1 connection holds the body until it is closed.
+    drop(sender);
+    let (head, body) = copy.ok_or(refusal)?.into_parts();
+    let body = body.into_body().await.ok_or(refusal)?;
+    Ok((Request::from_parts(head, body), repeat))
 }
 
 /// Waits for a response. The timeout also covers its body.
@@ -262,7 +307,7 @@ fn try_clone(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
 }
 
 /// A copy of a request with another body.
-pub(crate) fn with_body(request: &Request<RequestBody>, body: RequestBody) -> Request<RequestBody> {
+pub(crate) fn with_body<B>(request: &Request<RequestBody>, body: B) -> Request<B> {
     let mut copy = Request::new(body);
     copy.method_mut().clone_from(request.method());
     copy.uri_mut().clone_from(request.uri());
@@ -280,11 +325,15 @@ fn adapt_to_endpoint(
     if !endpoint.is_http2 {
         *request.version_mut() = Version::HTTP_11;
 
-        // Without this header, hyper drops the body of a GET or HEAD request.
+        if request.body().is_end_stream() {
+            return request;
+        }
+
+        // Without chunks, hyper drops trailers, and the body of a GET or HEAD request.
         let has_length = request.body().size_hint().exact().is_some()
             || request.headers().contains_key(CONTENT_LENGTH);
-        if !has_length && !request.body().is_end_stream() {
-            request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        if !has_length || request.headers().contains_key(TRAILER) {
+            trailers::use_chunks(request.headers_mut());
         }
         return request;
     }

@@ -6,8 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, HOST, SET_COOKIE, WWW_AUTHENTICATE};
+use http::header::{CONTENT_LENGTH, HOST, SET_COOKIE, TRAILER, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
@@ -152,13 +151,14 @@ fn subrequest(
     let query = url.query.as_ref().map(|query| format!("?{}", place.expand(query)));
     let request = Request::builder().method(&*auth.method);
     let request = request.uri(format!("{}{}", url.path, query.unwrap_or_default()));
-    let mut request = request.body(RequestBody::Whole(Bytes::new())).ok()?;
+    let mut request = request.body(RequestBody::default()).ok()?;
 
     // These have the case of the header names.
     request.extensions_mut().clone_from(&head.extensions);
     let headers = request.headers_mut();
     headers.clone_from(&head.headers);
     headers.remove(CONTENT_LENGTH);
+    headers.remove(TRAILER);
 
     let uri = head.uri.path_and_query()?.as_str();
     for (name, value) in [

@@ -7,13 +7,15 @@ use std::net::IpAddr;
 
 use http::header::{
     CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, TE,
-    TRAILER, TRANSFER_ENCODING, UPGRADE,
+    TRANSFER_ENCODING, UPGRADE,
 };
 use knarr_gateway_core::HeaderEdit;
 use knarr_ingress_annotations_core::is_token;
 
+use crate::trailers;
+
 /// The hop-by-hop headers, in addition to those that `Connection` names.
-static HOP_BY_HOP: [HeaderName; 10] = [
+static HOP_BY_HOP: [HeaderName; 9] = [
     CONNECTION,
     EXPECT,
     HeaderName::from_static("keep-alive"),
@@ -21,7 +23,6 @@ static HOP_BY_HOP: [HeaderName; 10] = [
     HeaderName::from_static("proxy-authenticate"),
     HeaderName::from_static("proxy-authorization"),
     TE,
-    TRAILER,
     TRANSFER_ENCODING,
     UPGRADE,
 ];
@@ -79,10 +80,7 @@ impl Forwarded {
 
     /// Sets the forwarding headers, replacing any that the client sent.
     pub(crate) fn put(&self, headers: &mut HeaderMap, host: &HeaderValue) {
-        remove_where(headers, |name| {
-            let mut known = PROXY_ONLY.into_iter().chain(IDENTITY.iter().map(HeaderName::as_str));
-            name.as_str().starts_with(['x', 'f', 'p']) && known.any(|other| is_alias(name, other))
-        });
+        remove_forwarding(headers);
         headers.insert(FORWARDED_FOR, self.client.clone());
         headers.insert(REAL_IP, self.client.clone());
         headers.insert(FORWARDED_PORT, self.port_header.clone());
@@ -93,8 +91,19 @@ impl Forwarded {
     }
 }
 
+/// Removes the fields that backends trust to be from the proxy.
+pub(crate) fn remove_forwarding(fields: &mut HeaderMap) {
+    remove_where(fields, |name| {
+        let mut known = PROXY_ONLY.into_iter().chain(IDENTITY.iter().map(HeaderName::as_str));
+        name.as_str().starts_with(['x', 'f', 'p']) && known.any(|other| is_alias(name, other))
+    });
+}
+
 /// Removes the hop-by-hop headers, and returns the requested upgrade, if it is allowed.
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> {
+    // An HTTP/1.1 client names `TE` in `Connection` too.
+    let accepts_trailers = trailers::are_accepted(headers);
+
     let mut wants_upgrade = false;
     if headers.get_all(CONNECTION).iter().any(|value| value != "keep-alive") {
         let values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
@@ -112,7 +121,6 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> 
     }
 
     let upgrade = headers.get(UPGRADE).cloned();
-    let accepts_trailers = headers.get(TE).is_some_and(|value| value == "trailers");
     remove_where(headers, |name| HOP_BY_HOP.contains(name));
     if accepts_trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CONNECTION, UPGRADE};
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode, Version};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::Either;
 use hyper::body::Incoming;
@@ -30,6 +30,7 @@ use tokio::time::{Instant, sleep};
 use crate::body::Error;
 use crate::buffers::{Account, ReadLimit};
 use crate::client_stream::{Activity, ClientStream};
+use crate::client_writer::ResetOnDrop;
 use crate::drained;
 use crate::pool::{MAX_HEADER_COUNT, MAX_RESPONSE_HEADERS, SEND_BUFFER};
 use crate::proxy::{Proxy, ResponseBody};
@@ -52,15 +53,17 @@ pub(crate) struct HttpServer {
     activity: Arc<Mutex<Activity>>,
     opened_at: Instant,
     stall_limit: StallLimit,
+    reset: ResetOnDrop,
 }
 
 impl HttpServer {
-    pub(crate) fn new(proxy: Proxy) -> Arc<Self> {
+    pub(crate) fn new(proxy: Proxy, reset: ResetOnDrop) -> Arc<Self> {
         Arc::new(Self {
             proxy,
             activity: Arc::default(),
             opened_at: Instant::now(),
             stall_limit: CLIENT_TIMEOUT.into(),
+            reset,
         })
     }
 
@@ -232,6 +235,7 @@ impl InFlight {
     }
 
     async fn answer(self, request: Request<Incoming>) -> Result<Response<Sending>, Infallible> {
+        let is_http10 = request.version() == Version::HTTP_10;
         let (request, unread) = LingeringBody::wrap(request);
         // Boxed, so that a long response does not keep the memory of this future.
         let mut response = Box::pin(self.0.proxy.answer(request)).await;
@@ -244,6 +248,11 @@ impl InFlight {
 
         if let Either::Left(answer) = response.body() {
             self.0.stall_limit.raise_to(answer.route_timeout);
+        }
+
+        let ends_with_connection = is_http10 && response.body().size_hint().exact().is_none();
+        if ends_with_connection {
+            self.0.reset.arm();
         }
 
         self.0.announce_close(&mut response);

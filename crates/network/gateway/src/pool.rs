@@ -1,10 +1,11 @@
 //! The per-thread pool of connections to endpoints.
 
 use std::collections::HashMap;
+use std::error::Error as _;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1};
 use hyper_util::rt::TokioIo;
-use knarr_gateway_core::OpenRequest;
+use knarr_gateway_core::{OpenRequest, SendFailure};
 use knarr_http::LingeringBody;
 use knarr_http_client::{Filtered, ReadFilter, UncleanClose};
 use knarr_os::sync::lock;
@@ -23,7 +24,7 @@ use tokio::net::TcpStream;
 
 use crate::admission::{RequestPermit, ResponseState};
 use crate::backend_tls::{Trust, Trusts};
-use crate::body::{Error, RequestBody, TimedBody};
+use crate::body::{Error, RequestBody, TimedBody, http2_cause};
 use crate::buffers::{MAX_READ, ReadLimit};
 use crate::client_certificates::Verifiers;
 use crate::dial::Target;
@@ -33,7 +34,7 @@ use crate::http_server::MAX_HEADERS;
 use crate::limits::Permit;
 use crate::multiplexed::{Multiplexed, Stream};
 use crate::quotas::{Holder, Quotas, Slot};
-use crate::reachability::Reachability;
+use crate::reachability::{Reachability, is_unreachable};
 use crate::resolver::Resolver;
 use crate::retransmissions::{Acknowledged, EndpointSocket};
 use crate::small_writes::SmallWrites;
@@ -73,6 +74,8 @@ pub(crate) struct Http1 {
     driver: Driver,
     /// Whether a response is awaited or unfinished.
     is_busy: bool,
+    /// Whether the endpoint has sent anything since the last request.
+    has_received: Arc<AtomicBool>,
 }
 
 impl Drop for Http1 {
@@ -93,7 +96,8 @@ impl Sender {
         match self {
             Self::Http1(connection) => {
                 connection.is_busy = true;
-                if let RequestBody::Stream(body, _) = request.body()
+                connection.has_received.store(false, Ordering::Relaxed);
+                if let Some(body) = request.body_mut().streamed()
                     && let Some(exchange) = &body.exchange
                 {
                     exchange.set_connection(connection.driver.task.clone());
@@ -101,13 +105,42 @@ impl Sender {
                 connection.sender.try_send_request(request).await
             }
             Self::Http2(stream) => {
-                if let RequestBody::Stream(body, _) = request.body_mut() {
+                if let Some(body) = request.body_mut().streamed() {
                     body.stream = Some(stream.guard.clone());
                 }
                 stream.sender.try_send_request(request).await
             }
         }
     }
+
+    /// Classifies an error of [`Self::send`] that has not returned the request.
+    pub(crate) fn failure(&self, error: &hyper::Error) -> SendFailure {
+        // A machine that has vanished may still be processing the request.
+        if error.is_user() || has_vanished(error) {
+            return SendFailure::Other;
+        }
+
+        match (self, http2_cause(error)) {
+            (Self::Http1(connection), _) if connection.has_received.load(Ordering::Relaxed) => {
+                SendFailure::Other
+            }
+            (_, None) => SendFailure::Closed,
+            // The gateway has reset the stream, for example because the response is malformed.
+            (_, Some(cause)) if !cause.is_remote() => SendFailure::Other,
+            // `h2` reports a GOAWAY only to the streams above its last stream ID.
+            (_, Some(cause))
+                if cause.is_go_away() || cause.reason() == Some(h2::Reason::REFUSED_STREAM) =>
+            {
+                SendFailure::Refused
+            }
+            (_, Some(_)) => SendFailure::Closed,
+        }
+    }
+}
+
+/// Whether a request has failed because the endpoint's machine does not answer.
+pub(crate) fn has_vanished(error: &hyper::Error) -> bool {
+    error.source().and_then(|cause| cause.downcast_ref()).is_some_and(is_unreachable)
 }
 
 struct Idle {
@@ -119,6 +152,7 @@ struct Idle {
 /// Holds a connection's slot for as long as its socket is open, and limits its reads.
 struct Counted {
     reads: ReadLimit,
+    has_received: Arc<AtomicBool>,
     _slot: Slot,
 }
 
@@ -129,7 +163,13 @@ impl<S: AsyncRead> ReadFilter<S> for Counted {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<std::io::Result<()>> {
-        self.reads.poll_read(stream, cx, buffer)
+        let before = buffer.filled().len();
+        ready!(self.reads.poll_read(stream, cx, buffer))?;
+
+        if buffer.filled().len() > before {
+            self.has_received.store(true, Ordering::Relaxed);
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -282,7 +322,8 @@ impl Pool {
             true => ReadLimit::HTTP2,
             false => ReadLimit::http1(&self.quotas, MAX_HEADERS),
         };
-        let counted = Counted { reads, _slot: slot };
+        let has_received = Arc::new(AtomicBool::new(false));
+        let counted = Counted { reads, has_received: has_received.clone(), _slot: slot };
         let stream = WriteTimeout::new(Filtered(stream, counted), LONG_STALL);
         if endpoint.is_http2 {
             let stream = self.multiplexed.add(endpoint, stream).await.map_err(failed)?;
@@ -305,7 +346,7 @@ impl Pool {
             .map_err(failed)?;
         // An error reaches the request or the body that it ends.
         let driver = Driver::spawn(async { drop(connection.with_upgrades().await) });
-        Ok(Sender::Http1(Http1 { sender, driver, is_busy: false }))
+        Ok(Sender::Http1(Http1 { sender, driver, is_busy: false, has_received }))
     }
 }
 

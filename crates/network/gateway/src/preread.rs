@@ -9,8 +9,9 @@ use knarr_gateway_core::{ProxyHeader, proxy_header};
 use rustls::server::Acceptor;
 use tokio::io::{AsyncReadExt, Chain, Join, join};
 use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::tcp::OwnedReadHalf;
 
+use crate::client_writer::{ClientWriter, ResetOnDrop};
 use crate::small_writes::SmallWrites;
 
 /// The maximum number of bytes read before routing: the largest TLS ClientHello.
@@ -19,23 +20,24 @@ const MAX_OPENING: usize = 16 << 10;
 const READ_SIZE: usize = 2 << 10;
 
 /// A connection whose already read bytes are replayed.
-pub(crate) type Replayed =
-    Join<Chain<Cursor<BytesMut>, OwnedReadHalf>, SmallWrites<OwnedWriteHalf>>;
+pub(crate) type Replayed = Join<Chain<Cursor<BytesMut>, OwnedReadHalf>, SmallWrites<ClientWriter>>;
 
 /// A connection, and what has been read of it.
 pub(crate) struct Opening {
     stream: TcpStream,
     read: BytesMut,
+    pub(crate) reset: ResetOnDrop,
 }
 
 impl Opening {
     pub(crate) fn new(stream: TcpStream) -> Self {
-        Self { stream, read: BytesMut::new() }
+        Self { stream, read: BytesMut::new(), reset: ResetOnDrop::default() }
     }
 
     /// The connection with all read bytes replayed, except a PROXY protocol header.
     pub(crate) fn replay(self) -> Replayed {
         let (reader, writer) = self.stream.into_split();
+        let writer = ClientWriter::new(writer, self.reset);
         join(AsyncReadExt::chain(Cursor::new(self.read), reader), SmallWrites(writer))
     }
 

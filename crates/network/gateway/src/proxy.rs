@@ -16,6 +16,7 @@ use http::header::{
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version};
+use http_body::Body as _;
 use http_body_util::{Either, Full};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -40,7 +41,7 @@ use crate::headers::{FORWARDED_PREFIX, Forwarded, edit, edit_request, put_all, r
 use crate::keys::KeyPair;
 use crate::pool::{Answer, Pool};
 use crate::upload::{Upload, upload_limits};
-use crate::{acme, nginx_headers, rejections, sessions};
+use crate::{acme, nginx_headers, rejections, sessions, trailers};
 
 /// A response body: an endpoint's, or the gateway's own.
 pub(crate) type ResponseBody = Either<Answer, Full<Bytes>>;
@@ -449,6 +450,8 @@ impl Proxy {
         let mut body = Box::new(request_permit.request_body(verdict.rule(), head.version, body)?);
 
         let upgrade_protocol = remove_hop_by_hop(&mut head.headers);
+        let wants_chunked_trailers =
+            head.version == Version::HTTP_11 && trailers::are_accepted(&head.headers);
         self.put_forwarding_headers(verdict, &mut head.headers);
         let client_uri = head.uri;
         head.uri = origin_form(&client_uri);
@@ -489,7 +492,15 @@ impl Proxy {
         if let Some(read_timeout) = transport.and_then(|it| it.read_timeout) {
             answer.timed.idle = read_timeout;
         }
-        self.finish(response, upgrade_protocol.is_some().then_some(client_upgrade))
+
+        let has_http2_body =
+            response.version() == Version::HTTP_2 && !response.body().is_end_stream();
+        let mut response =
+            self.finish(response, upgrade_protocol.is_some().then_some(client_upgrade))?;
+        if wants_chunked_trailers && has_http2_body {
+            trailers::announce(response.headers_mut());
+        }
+        Ok(response)
     }
 
     /// Sends a request to the chosen backend, as the filters change it.
@@ -595,6 +606,10 @@ impl Proxy {
         mut response: Response<Answer>,
         client: Option<OnUpgrade>,
     ) -> Result<Response<ResponseBody>, Refusal> {
+        // With an endpoint's HTTP/1.0, hyper would end the body by closing the connection, also a
+        // body that is cut off. It lowers the version for an HTTP/1.0 client.
+        *response.version_mut() = Version::HTTP_11;
+
         let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         let endpoint = switches.then(|| hyper::upgrade::on(&mut response));
         let protocol = remove_hop_by_hop(response.headers_mut());

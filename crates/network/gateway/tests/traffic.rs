@@ -1,8 +1,10 @@
 //! Requests through a gateway without a cluster: objects are fed directly to the model, and
 //! endpoints are local sockets.
 
+mod bodies;
 mod drain;
 mod pools;
+mod repeats;
 mod requests;
 mod sleep;
 mod tls;

@@ -4,6 +4,7 @@ import asyncio
 import http.client
 import queue
 import socket
+import struct
 import threading
 import time
 from contextlib import suppress
@@ -126,6 +127,24 @@ def backend_closes_in_the_body(framing: str, proxy: Proxy) -> object:
     return "truncated"
 
 
+def http10_backend_resets_in_the_body(proxy: Proxy) -> object:
+    has_head = threading.Event()
+
+    def respond(connection: socket.socket) -> None:
+        connection.sendall(head("HTTP/1.0 200 OK") + b"half")
+        has_head.wait()
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        # The server would shut the socket down first, and so send a FIN.
+        socket.close(connection.detach())
+
+    reader = proxy.send(Script(respond).get()).makefile("rb")
+    lines = read_head(reader)
+    has_head.set()
+    with suppress(EOFError):
+        return lines[0], read_body(reader, lines)
+    return lines[0], "truncated"
+
+
 def client_leaves(script: Script, proxy: Proxy) -> object:
     with proxy.send(script.get()):
         script.started.wait(PATIENCE)
@@ -146,6 +165,7 @@ CASES: dict[str, Case] = {
     "backend closes before the response": backend_closes_before_the_response,
     "backend closes in a body": partial(backend_closes_in_the_body, "Content-Length: 99"),
     "backend closes in chunks": partial(backend_closes_in_the_body, "Transfer-Encoding: chunked"),
+    "HTTP/1.0 backend resets in a body": http10_backend_resets_in_the_body,
     "leaving client ends a download": partial(client_leaves, Script(send_forever)),
     "leaving client ends a wait": partial(client_leaves, Script(lambda it: it.recv(1))),
 }

@@ -22,6 +22,13 @@ pub(super) fn gateway(rule: &str, endpoints: &[SocketAddr]) -> Gateway {
     gateway
 }
 
+/// A gateway whose one endpoint uses HTTP/2 without TLS.
+pub(super) fn h2c_gateway(endpoint: SocketAddr) -> Gateway {
+    let gateway = gateway(TO_ECHO, &[endpoint]);
+    gateway.put(Kind::Service, "echo", "{ports: [{port: 80, appProtocol: kubernetes.io/h2c}]}");
+    gateway
+}
+
 fn header<'a>(answer: &'a str, name: &str) -> Option<&'a str> {
     answer.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
 }

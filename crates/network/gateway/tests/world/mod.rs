@@ -10,6 +10,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use h2::RecvStream;
+use h2::client::SendRequest;
+use h2::server::SendResponse;
 use http::{HeaderMap, Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -311,4 +314,32 @@ pub fn grpc() -> SocketAddr {
         });
     });
     address
+}
+
+/// Starts an HTTP/2-only endpoint that runs `serve` on each stream.
+pub fn http2_endpoint<F: Future<Output = ()> + Send + 'static>(
+    serve: impl Fn(Request<RecvStream>, SendResponse<Bytes>) -> F + Clone + Send + 'static,
+) -> SocketAddr {
+    let runtime = Runtime::new().unwrap();
+    endpoint(move |stream| {
+        let stream = stream.try_clone().unwrap();
+        stream.set_nonblocking(true).unwrap();
+        let serve = serve.clone();
+
+        runtime.spawn(async move {
+            let stream = tokio::net::TcpStream::from_std(stream).unwrap();
+            let mut connection = h2::server::handshake(stream).await.unwrap();
+            while let Some(Ok((request, respond))) = connection.accept().await {
+                tokio::spawn(serve(request, respond));
+            }
+        });
+    })
+}
+
+/// Opens an HTTP/2 connection to the gateway.
+pub async fn http2_client(gateway: &Gateway) -> SendRequest<Bytes> {
+    let stream = tokio::net::TcpStream::connect(("127.0.0.1", gateway.port("http"))).await;
+    let (sender, connection) = h2::client::handshake(stream.unwrap()).await.unwrap();
+    tokio::spawn(connection);
+    sender
 }
