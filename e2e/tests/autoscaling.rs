@@ -74,7 +74,7 @@ spec:
     )
 }
 
-/// Sends a POST, which the gateway never repeats. Returns the name of the Pod that has answered.
+/// Sends a POST, which is never processed twice. Returns the name of the Pod that has answered.
 fn post(gateway: &str, site: &str) -> Result<String, String> {
     let exchange = || {
         let mut stream = TcpStream::connect((gateway, 80))?;
@@ -147,6 +147,21 @@ fn idle_site_sleeps_is_healthy_and_wakes_on_a_request() {
         eventually(PATIENCE, "it has no Pod", || machine.kubectl("get pods -o name").is_empty());
         assert!(post("127.0.0.1", "web").unwrap_err().contains("has no endpoint"));
         assert_eq!(machine.value("deployment/web", ".spec.replicas"), "0");
+    });
+}
+
+#[test]
+fn wake_does_not_wait_for_the_period_of_a_readiness_probe() {
+    alone(|machine| {
+        machine.import("busybox");
+        let _up = machine.up();
+
+        // The first probe fails, and the next regular one comes after the request's time limit.
+        let probe = "readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 3600}, command:";
+        machine.apply(&site("web").replace("command:", probe).replace("httpd", "sleep 2; httpd"));
+        until_asleep(machine, "web");
+
+        post("127.0.0.1", "web").unwrap();
     });
 }
 

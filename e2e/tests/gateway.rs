@@ -1,7 +1,7 @@
 //! Ingress and the Gateway API, from an external client to an nginx backend.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -286,5 +286,110 @@ fn gateway_and_http_route_route_to_pods() {
         drop(up);
         machine.knarr("reset --yes @data @root").success();
         machine.assert_as_before();
+    });
+}
+
+#[test]
+fn replaced_ingress_without_a_class_stays_served() {
+    alone(|machine| {
+        let _server = machine.server();
+        let ingress = |host: &str| {
+            let create = format!("create ingress plain --rule {host}/*=web:80");
+            machine.kubectl(&format!("{create} --dry-run=client -o yaml"))
+        };
+        // The Service is missing, so a served host gets status 503, and any other 404.
+        let is_served = |host: &str| curl(&format!("-H Host:{host} 127.0.0.1")).err.contains("503");
+
+        machine.apply(&ingress("old.example"));
+        eventually(PATIENCE, "the first host", || is_served("old.example"));
+
+        machine.kubectl_with("replace -f -", &ingress("new.example"));
+        assert_eq!(machine.value("ingress/plain", ".spec.ingressClassName"), "");
+        eventually(PATIENCE, "the second host", || is_served("new.example"));
+
+        let why = machine.knarr("why ingress/plain @kubeconfig").out;
+        assert!(why.contains("web") && !why.contains("class"), "{why}");
+    });
+}
+
+/// Serves a host from a port of this machine, which it returns.
+fn publish_host_port(machine: &Machine, name: &str, flags: &str) -> TcpListener {
+    let listener = TcpListener::bind("198.51.100.10:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    machine.apply(&format!(
+        "apiVersion: v1
+kind: Service
+metadata: {{name: {name}}}
+spec: {{ports: [{{port: 80}}]}}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {{name: {name}, labels: {{kubernetes.io/service-name: {name}}}}}
+addressType: IPv4
+endpoints: [{{addresses: [198.51.100.10]}}]
+ports: [{{name: '', port: {port}}}]
+"
+    ));
+    machine.kubectl(&format!("create ingress {name} --rule web.example/*={name}:80 {flags}"));
+    listener
+}
+
+/// Answers each request with `response`, and waits for the gateway to close the connection.
+fn respond_with(listener: TcpListener, response: &'static str) {
+    thread::spawn(move || {
+        for mut stream in listener.incoming().map(Result::unwrap) {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            lines.take_while(|line| !line.is_empty()).for_each(drop);
+            stream.write_all(response.as_bytes()).ok();
+            stream.read_to_end(&mut Vec::new()).ok();
+        }
+    });
+}
+
+#[test]
+fn curl_notices_that_a_response_of_an_http10_backend_is_cut_off() {
+    alone(|machine| {
+        let _server = machine.server();
+        let timeout = "--annotation nginx.ingress.kubernetes.io/proxy-read-timeout=1";
+        respond_with(publish_host_port(machine, "old", timeout), "HTTP/1.0 200 OK\r\n\r\nhalf");
+
+        // curl's statuses for a partial transfer and for a reset connection.
+        for (version, status) in [("--http1.1", 18), ("--http1.0", 56)] {
+            let mut exit = None;
+            eventually(PATIENCE, "the first half", || {
+                let outcome = curl(&format!("{version} -H Host:web.example 127.0.0.1"));
+                exit = outcome.status.code();
+                outcome.out == "half"
+            });
+            assert_eq!(exit, Some(status), "{version}");
+        }
+    });
+}
+
+#[test]
+fn separate_gateway_charges_a_canarys_errors_to_the_canary() {
+    const OK: &str = "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
+    const ERROR: &str = "HTTP/1.1 500 Error\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+
+    alone(|machine| {
+        let _server = machine.server();
+        let _gateway =
+            machine.start("gateway @kubeconfig --gateway-http-port 81 --gateway-https-port 0");
+
+        let annotation = "--annotation nginx.ingress.kubernetes.io/canary";
+        let canary = format!("{annotation}=true {annotation}-weight=20");
+        respond_with(publish_host_port(machine, "stable", ""), OK);
+        respond_with(publish_host_port(machine, "canary", &canary), ERROR);
+        eventually(PATIENCE, "an error of the canary", || {
+            curl("-H Host:web.example 127.0.0.1:81").err.contains("500")
+        });
+
+        let events = "events --field-selector reason=BackendError";
+        let blamed = || machine.values(events, ".items[*].involvedObject.name");
+        eventually(PATIENCE, "the Event", || !blamed().is_empty());
+        assert_eq!(blamed(), ["canary"]);
+
+        let metrics = curl("127.0.0.1:10262/metrics").success();
+        assert!(metrics.contains(r#"name="canary",code="5xx"}"#), "{metrics}");
     });
 }

@@ -187,6 +187,33 @@ fn gateway_stays_out_until_its_node_has_routes_to_pods() {
 }
 
 #[test]
+fn server_without_routes_leaves_its_node_name_to_another_hosts_gateway() {
+    const HOLDER: &str = r#"{"node-1":{"isServing":true,"nodeName":"node-1","httpPort":80,
+        "hostAddresses":["192.0.2.9"],"addresses":["192.0.2.9"],"ports":{"tcp":[80]}}}"#;
+
+    alone(|machine| {
+        let mut server = machine.server();
+        machine.apply(NO_NODES);
+        machine.kubectl(CREATE_INGRESS);
+        server.end(Signal::TERM);
+
+        let up = machine.start(&format!("{UP} --gateway-address 192.0.2.1"));
+        wait_for_addresses(machine, "192.0.2.1");
+
+        let holder: String = HOLDER.split_whitespace().collect();
+        let annotate = "annotate --overwrite lease gateway -n kube-system knarr.io/gateways";
+        machine.kubectl(&format!("{annotate}={holder}"));
+        up.until_output("not published until its node has routes to Pods", 1);
+
+        wait_for_addresses(machine, "192.0.2.9");
+        let slices = "endpointslices -n kube-system -l kubernetes.io/service-name=gateway";
+        eventually(PATIENCE, "the holder is the only endpoint", || {
+            machine.values(slices, ".items[*].endpoints[*].addresses[*]") == ["192.0.2.9"]
+        });
+    });
+}
+
+#[test]
 fn dns_and_gateway_have_endpoints_until_they_are_disabled() {
     alone(|machine| {
         let mut up = machine.up();
