@@ -466,7 +466,7 @@ fn server_without_the_current_key_fails_watches_and_is_unready_until_it_has_it()
         };
         let resumed = format!("resourceVersion={}", before.trim());
         let by_name = "fieldSelector=metadata.name%3Dt";
-        for query in [&format!("{resumed}&{by_name}"), &resumed, by_name, "resourceVersion=0"] {
+        for query in [by_name, "resourceVersion=0", &resumed, &format!("{resumed}&{by_name}")] {
             let event = watch(query);
             assert!(event["type"] == "ERROR" && event["object"]["code"] == 500, "{query}: {event}");
         }

@@ -197,7 +197,7 @@ impl State {
             return None;
         }
 
-        let mut in_range = Vec::new();
+        let mut in_range = Vec::<Revision>::new();
         for node in [node, ANY_NODE] {
             let newest_first = self.index.get(node).into_iter().flatten().rev().copied();
             in_range.extend(newest_first.skip_while(|it| *it > upto).take_while(|it| *it > after));

@@ -15,7 +15,7 @@ fn without_secrets(controller: &str, objects: &[Value]) -> Sim {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
     let mut controllers = knarr_controllers_core::enabled_controllers(&config);
     // The timeout begins when the first controller runs.
-    controllers.retain(|it| [controller, "node-ipam-controller"].contains(&it.name));
+    controllers.retain(|it| [controller, "replicaset-controller"].contains(&it.name));
 
     let mut sim = Sim::new(Vec::new());
     for object in objects {
