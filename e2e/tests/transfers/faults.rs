@@ -197,7 +197,9 @@ fn full_or_missing_disk_fails_a_transfer_and_costs_no_copy() {
         };
 
         let filler = format!("{}/filler", disk("b"));
-        sh(machine, &format!("fallocate -l 1850M {filler}"));
+        // A copy must leave 1% of the disk free, which is 19 MiB.
+        let free = format!("$(df --output=avail -m {} | tail -1)", disk("b"));
+        sh(machine, &format!("fallocate -l $(({free} - 10))M {filler}"));
         let new = cluster.write_blob(1);
         wait_for_error("short of space");
         let refusal = cluster.volumes("move data-log-0 --to b").failure();
