@@ -23,6 +23,8 @@ use tracing::{info, warn};
 
 /// The timeout for connecting and writing to a router.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// How long a router has to close the connection after a NOTIFICATION.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before reconnecting to a router.
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -297,7 +299,11 @@ impl Router {
             };
 
             if let Err(ended) = step {
-                timeout(PATIENCE, stream.write_all(&session.take_output())).await??;
+                let farewell = session.take_output();
+                timeout(PATIENCE, stream.write_all(&farewell)).await??;
+                if ended == Ended::ByUs(Problem::SHUTDOWN) && !farewell.is_empty() {
+                    wait_for_close(&mut stream).await;
+                }
                 return Err(session_error(ended));
             }
         }
@@ -332,6 +338,15 @@ impl Router {
             restart_seconds: self.peer.graceful_restart.then_some(RESTART_SECONDS),
         }
     }
+}
+
+/// Lets the router close the connection after a NOTIFICATION. OpenBGPD overlooks one that arrives
+/// together with the close, and keeps the routes as for a graceful restart.
+async fn wait_for_close(stream: &mut TcpStream) {
+    let mut buffer = [0; 4096];
+    let closed = async { while let Ok(1..) = stream.read(&mut buffer).await {} };
+    // The session is over in any case.
+    timeout(CLOSE_TIMEOUT, closed).await.ok();
 }
 
 /// Enables forwarding on the link with this address, by which packets from routers arrive.
