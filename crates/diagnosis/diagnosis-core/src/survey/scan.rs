@@ -20,7 +20,7 @@ use crate::object::{metadata, singular};
 use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS};
 use crate::{
     CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, announcers, helm, items, node, node_paths,
-    pod, readiness, server_status,
+    pod, pod_cidr, readiness, server_status,
 };
 
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
@@ -268,8 +268,11 @@ impl<'a> Scan<'a> {
             let (pods, is_complete) = list?;
             has_all &= is_complete;
             for pod in pods.into_iter().filter(|pod| needs_own_diagnosis(pod)) {
-                let looks_healthy = pod::looks_healthy(&Object::of(PODS, pod), self.cluster);
-                if !(looks_healthy && self.cluster.skips_healthy_pods.get()) {
+                let object = Object::of(PODS, pod);
+                let looks_healthy = pod::looks_healthy(&object, self.cluster);
+                if looks_healthy && let Some(outside) = pod_cidr::of_pod(&object, self.cluster) {
+                    groups.entry((true, outside.text)).or_default().push(pod);
+                } else if !(looks_healthy && self.cluster.skips_healthy_pods.get()) {
                     let role = if looks_healthy { role(pod) } else { "" };
                     groups.entry((looks_healthy, symptom(pod) + role)).or_default().push(pod);
                 }
