@@ -120,7 +120,7 @@ mod tests {
         alone.set_pod_routes(false);
         assert_eq!(alone.deadline(), None);
         let patch = alone.request(None, Duration::ZERO).body.unwrap();
-        assert!(!patch.to_string().contains("old"), "{patch}");
+        assert!(!format!("{patch}").contains("old"), "{patch}");
 
         let mut reporter = Reporter::new("a".into(), 1, true);
         for second in [0, 70] {
