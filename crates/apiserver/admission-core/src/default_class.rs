@@ -10,6 +10,8 @@ use knarr_apiserver_context_core::{Attributes, Context, Operation};
 use knarr_json_core::Value;
 use knarr_views_core::{Ingress, Object, PersistentVolumeClaim};
 
+const NETWORKING: &str = "networking.k8s.io";
+
 pub(crate) fn storage(
     ctx: &Context,
     attributes: &Attributes<'_>,
@@ -37,22 +39,23 @@ pub(crate) fn ingress(
     attributes: &Attributes<'_>,
     ingress: &mut Value,
 ) -> Result<(), Status> {
-    const GROUP: &str = "networking.k8s.io";
     let is_new = (attributes.operation, attributes.target())
-        == (Operation::Create, (GROUP, "ingresses", ""));
+        == (Operation::Create, (NETWORKING, "ingresses", ""));
     let class_annotation = Ingress(ingress).metadata().annotation("kubernetes.io/ingress.class");
 
     if is_new
         && class_annotation.is_none()
         && Ingress(ingress).spec().ingress_class_name().is_none()
+        && let Some(name) = default_ingress_class(ctx)
     {
-        let classes = GroupResource { group: GROUP, resource: "ingressclasses" };
-        let mark = "ingressclass.kubernetes.io/is-default-class";
-        if let Some(name) = default(ctx, classes, &[mark]) {
-            set(ingress, &["spec", "ingressClassName"], name.into());
-        }
+        set(ingress, &["spec", "ingressClassName"], name.into());
     }
     Ok(())
+}
+
+pub(crate) fn default_ingress_class(ctx: &Context) -> Option<String> {
+    let classes = GroupResource { group: NETWORKING, resource: "ingressclasses" };
+    default(ctx, classes, &["ingressclass.kubernetes.io/is-default-class"])
 }
 
 /// The name of the newest class that has one of the default-class annotations in `marks`.

@@ -17,6 +17,8 @@ use knarr_ingress_annotations_core::{
 use knarr_json_core::Value;
 use knarr_views_core::{Ingress, Pod, PodSpec, PodTemplateSpec, Service};
 
+use crate::default_class::default_ingress_class;
+
 const NETWORKING: &str = "networking.k8s.io";
 
 pub(crate) fn warn(ctx: &Context, attributes: &Attributes<'_>, object: &Value) {
@@ -45,11 +47,14 @@ fn ingress(ctx: &Context, ingress: &Value) -> Vec<String> {
         Ingress(ingress).metadata().annotations(),
     );
     let warnings: Vec<String> = refusal.into_iter().chain(review.warning()).chain(acme).collect();
-    let name = class(ingress);
-    match ingress_class(ctx, name) {
+    let name = match class(ingress) {
+        "" => default_ingress_class(ctx).unwrap_or_default(),
+        named => named.into(),
+    };
+    match ingress_class(ctx, &name) {
         Some(class) if is_served(&class) => warnings,
         None if !warnings.is_empty() || !review.applied.is_empty() => {
-            [format!("knarr does not serve the Ingress: {}", missing_class(name))].into()
+            [format!("knarr does not serve the Ingress: {}", missing_class(&name))].into()
         }
         _ => Vec::new(),
     }
