@@ -132,7 +132,7 @@ mod long {
             fs::remove_file(machine.path("data/pki/encryption.json")).unwrap();
             let refusal = machine.knarr(&format!("{SERVER} --secrets-encryption")).failure();
             assert!(refusal.contains("is missing, but Secrets are encrypted"), "{refusal}");
-            let _server = start(machine, SERVER);
+            let _server = start(machine, &format!("{SERVER} --forget secrets-encryption"));
             assert!(machine.try_kubectl("get secret s").failure().contains("unable to transform"));
         });
     }
