@@ -100,14 +100,12 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         return plan;
     }
 
-    if !object.meta.finalizers.is_empty() && is_starting(cache, ctx) {
+    // A dependent that the cache lacks would be neither orphaned nor waited for.
+    let may_lack_dependents = || is_starting(cache, ctx) || cache.has_overdue_list();
+    if !object.meta.finalizers.is_empty() && may_lack_dependents() {
         Plan::cache_is_stale()
     } else if object.meta.has_finalizer(ORPHAN) {
-        // A dependent that the cache lacks would keep its reference, and be deleted later.
-        match cache.has_overdue_list() {
-            true => Plan::cache_is_stale(),
-            false => orphan(cache, resource, object),
-        }
+        orphan(cache, resource, object)
     } else if object.meta.has_finalizer(FOREGROUND) {
         wait_for_dependents(cache, resource, object)
     } else {

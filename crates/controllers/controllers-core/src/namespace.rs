@@ -109,6 +109,11 @@ fn deletes_objects(plan: &Plan) -> bool {
 
 /// Deletes the next part of a namespace's content, or finalizes it.
 fn next_step(cache: &InformerCache, namespace: &CachedObject, ctx: &Ctx<'_>) -> Plan {
+    // Pods that the cache lacks would outlive what protects them.
+    if cache.has_overdue_list() && !cache.synced(PODS) {
+        return Plan::cache_is_stale();
+    }
+
     let name = &namespace.key.name;
     let aggregated = aggregated_versions(cache);
     let resources = cached_resources(cache, &aggregated, ctx);

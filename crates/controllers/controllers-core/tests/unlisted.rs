@@ -8,14 +8,17 @@ use knarr_reconcile_core::{Change, Config, Engine};
 
 use crate::sim::{self, Sim};
 
+const PODS: Resource = Resource::new("v1", "pods");
 const SECRETS: Resource = Resource::new("v1", "secrets");
 
-/// One controller with `objects`, after it has waited in vain for the list of Secrets.
-fn without_secrets(controller: &str, objects: &[Value]) -> Sim {
+/// One controller with `objects`, after it has waited in vain for the list of a resource.
+fn without(unlisted: Resource, controller: &str, objects: &[Value]) -> Sim {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
     let mut controllers = knarr_controllers_core::enabled_controllers(&config);
     // The timeout begins when the first controller runs.
-    controllers.retain(|it| [controller, "replicaset-controller"].contains(&it.name));
+    let other =
+        if unlisted == PODS { "serviceaccount-controller" } else { "replicaset-controller" };
+    controllers.retain(|it| [controller, other].contains(&it.name));
 
     let mut sim = Sim::new(Vec::new());
     for object in objects {
@@ -26,7 +29,7 @@ fn without_secrets(controller: &str, objects: &[Value]) -> Sim {
     for ((resource, _), (object, revision)) in &sim.objects {
         sim.engine.handle(*resource, &Change::Put(object.to_string().into(), *revision));
     }
-    for resource in sim.engine.resources().into_iter().filter(|it| *it != SECRETS) {
+    for resource in sim.engine.resources().into_iter().filter(|it| *it != unlisted) {
         sim.engine.handle(resource, &Change::Synced(sim.revision));
     }
 
@@ -48,7 +51,7 @@ fn garbage_is_collected_but_orphaning_waits() {
             "deletionTimestamp": "2026-01-01T00:00:00Z"})),
     ];
 
-    let mut sim = without_secrets("garbage-collector-controller", &objects);
+    let mut sim = without(SECRETS, "garbage-collector-controller", &objects);
     sim.settle();
     let left = sim.all("configmaps");
     assert_eq!(left.len(), 1, "{}", sim.log);
@@ -61,6 +64,38 @@ fn garbage_is_collected_but_orphaning_waits() {
 }
 
 #[test]
+fn foreground_deletion_waits_for_unlisted_dependents() {
+    let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {
+        "namespace": "a", "name": "owner", "finalizers": ["foregroundDeletion"],
+        "deletionTimestamp": "2026-01-01T00:00:00Z"}});
+
+    let mut sim = without(SECRETS, "garbage-collector-controller", &[owner]);
+    sim.settle();
+    assert_eq!(sim.all("configmaps").len(), 1, "{}", sim.log);
+}
+
+#[test]
+fn namespace_keeps_its_content_while_its_pods_are_unlisted() {
+    let objects = [
+        json!({"apiVersion": "v1", "kind": "Namespace", "spec": {"finalizers": ["kubernetes"]},
+            "metadata": {"name": "a", "deletionTimestamp": "2026-01-01T00:00:00Z"},
+            "status": {"phase": "Terminating"}}),
+        json!({"apiVersion": "v1", "kind": "ConfigMap",
+            "metadata": {"namespace": "a", "name": "c"}}),
+    ];
+
+    let mut sim = without(PODS, "namespace-controller", &objects);
+    sim.wait(10);
+    sim.settle();
+    assert_eq!(sim.all("configmaps").len(), 1, "{}", sim.log);
+
+    sim.engine.handle(PODS, &Change::Synced(sim.revision));
+    sim.wait(60);
+    sim.settle();
+    assert!(sim.all("configmaps").is_empty(), "{}", sim.log);
+}
+
+#[test]
 fn quota_keeps_the_usage_of_an_unlisted_resource() {
     let hard = json!({"secrets": "5", "count/secrets": "5", "configmaps": "5"});
     let used = json!({"secrets": "2", "count/secrets": "2", "configmaps": "2"});
@@ -68,7 +103,7 @@ fn quota_keeps_the_usage_of_an_unlisted_resource() {
         "metadata": {"namespace": "a", "name": "q"},
         "spec": {"hard": hard}, "status": {"hard": hard, "used": used}});
 
-    let mut sim = without_secrets("resourcequota-controller", &[quota]);
+    let mut sim = without(SECRETS, "resourcequota-controller", &[quota]);
     sim.step();
 
     let expected = json!({"secrets": "2", "count/secrets": "2", "configmaps": "0"});
