@@ -50,6 +50,9 @@ use crate::{dns, health, kubelet_offline, preflight, published_ports, service_ro
 
 /// Capacity of the channel of sandbox events from the kubelet to network policies.
 const MAX_SANDBOX_EVENTS: usize = 64;
+/// After an upgrade, the firewall's rules need an API server and disk space. Both may depend on the
+/// kubelet, so it does not wait for ever.
+const EXPOSURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The inputs for starting a node.
 pub struct NodeBootstrap {
@@ -253,8 +256,10 @@ impl PreparedNode {
         let mut task =
             JoinSet::from_iter([exposure::run(config, informers, ready, shutdown.clone())]);
 
-        if is_ready.await.is_err() {
-            task.join_next().await.expect("it has a task")??;
+        match tokio::time::timeout(EXPOSURE_TIMEOUT, is_ready).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) => task.join_next().await.expect("it has a task")??,
+            Err(_) => warn!("starting before the host's firewall applies to published ports"),
         }
         Ok(task)
     }
