@@ -1,7 +1,7 @@
 //! Access from outside the cluster: published ports as far as the host's firewall allows,
 //! and nothing else.
 
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 
 use knarr_e2e::{Machine, Neighbour, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;
@@ -171,36 +171,39 @@ fn forwarding_policy_of_docker_does_not_close_a_port_with_a_remote_endpoint() {
 }
 
 #[test]
-fn ports_are_published_only_after_the_firewall_is_read() {
+fn published_ports_are_closed_until_the_firewall_is_read() {
     alone(|machine| {
+        let [two, _] = strangers();
         sh("nft 'add table inet host
             add chain inet host in { type filter hook input priority 0; }
             add rule inet host in tcp dport 5432 drop'");
 
-        // An `nft` that is slow once, and records the tables that appeared meanwhile.
-        let (bin, tables) = (machine.path("bin"), machine.path("tables"));
+        // An `nft` that hangs while a file exists.
+        let (bin, hang) = (machine.path("bin"), machine.path("hang"));
         let nft = sh("command -v nft");
         let script = format!(
-            "#!/bin/sh\n[ -e {tables:?} ] || {{ sleep 3; {nft} list tables >{tables:?}; }}
-             exec {nft} \"$@\"\n",
-            nft = nft.trim(),
+            "#!/bin/sh\nwhile [ -e {hang:?} ]; do sleep 0.1; done\nexec {} \"$@\"\n",
+            nft.trim(),
         );
         std::fs::create_dir_all(&bin).unwrap();
         std::fs::write(bin.join("nft"), script).unwrap();
-        sh(&format!("chmod +x {:?}", bin.join("nft")));
+        sh(&format!("chmod +x {:?}; touch {hang:?}", bin.join("nft")));
 
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
-        let _up = Running::start("knarr", machine.command(UP).env("PATH", path));
-        let has_services = |tables: &str| {
-            tables.lines().any(|it| it.contains("knarr-") && it.matches('-').count() == 1)
-        };
-        eventually(PATIENCE, "the Service rules and the firewall are loaded", || {
-            let tables = sh("nft list tables");
-            has_services(&tables) && tables.contains("-exposure")
-        });
+        let mut command = machine.command(&format!("{UP} {FLAGS}"));
+        let up = Running::start("knarr", command.env("PATH", path));
+        up.line("Ready", |line| line.starts_with("Ready"));
+        machine.import("busybox");
+        publish(machine);
 
-        let early = std::fs::read_to_string(tables).unwrap();
-        assert!(early.contains("inet host") && !has_services(&early), "{early}");
+        let reaches_locally = |port: u16| TcpStream::connect((NODE, port)).is_ok();
+        eventually(PATIENCE, "the ports are published", || {
+            PUBLISHED.into_iter().all(reaches_locally)
+        });
+        assert!(!PUBLISHED.into_iter().any(|port| reaches(&two, NODE, port)));
+
+        std::fs::remove_file(hang).unwrap();
+        until_open(&two, &[30432, 81]);
     });
 }
 

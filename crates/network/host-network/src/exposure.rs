@@ -14,7 +14,9 @@ use std::time::Duration;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::Cidr;
-use knarr_host_network_core::exposure::{Exposure, REPORT, Report, Routed, machine_changes};
+use knarr_host_network_core::exposure::{
+    Exposure, Firewall, REPORT, Report, Routed, machine_changes,
+};
 use knarr_informer::{ENDPOINT_SLICES, Informers, Scope, Subset};
 use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::sets::TableKind;
@@ -69,8 +71,8 @@ pub enum ExposureError {
     KeptPorts(PathBuf, std::io::Error),
 }
 
-/// Runs until `drain` is signalled. Signals `ready` once the node may publish ports: after a boot,
-/// that is when the firewall has been read and applied.
+/// Runs until `drain` is signalled. Signals `ready` once the node may publish ports. After a boot,
+/// they stay closed until the firewall has been read and applied.
 ///
 /// # Errors
 /// [`ExposureError`], only at startup.
@@ -88,7 +90,8 @@ pub async fn run(
         .map_err(|error| ExposureError::KeptPorts(config.kept_ports_file.clone(), error))?;
 
     let (send, mut changes) = mpsc::channel(MAX_ITEMS);
-    let (send_rules, host_rules) = watch::channel(None);
+    let closed = Report { firewall: Firewall::unread(), ..Report::default() };
+    let (send_rules, host_rules) = watch::channel((!is_serving).then_some(closed));
     let (annotation, wanted) = watch::channel(Value::Null);
     let name = config.node_name.clone();
     let reader = Reader::new(Network::open()?, kept, informers.clone(), name.clone());
@@ -98,8 +101,6 @@ pub async fn run(
     tasks.spawn(informers.subscribe_to(Scope::all(ENDPOINT_SLICES), api_servers, send.clone()));
     tasks.spawn(informers.subscribe(Scope::network_of_nodes(), send));
     tasks.spawn(annotations::publish(informers.client().clone(), name, wanted));
-    let reading = reader.follow(InputRulesWatch::open()?, send_rules);
-    tasks.spawn(async move { match reading.await {} });
 
     let mut state = State {
         config,
@@ -111,15 +112,14 @@ pub async fn run(
         loaded: None,
         failure: None,
     };
-    let mut ready = Some(ready);
+    state.commit()?;
+    ready.send(()).ok();
+
+    let reading = reader.follow(InputRulesWatch::open()?, send_rules);
+    tasks.spawn(async move { match reading.await {} });
+
     let mut has_new_machines = false;
     loop {
-        // A failure to load has its Event. The kernel may lack a feature for good.
-        let is_ready = is_serving || state.loaded.is_some() || state.failure.is_some();
-        if let Some(ready) = ready.take_if(|_| is_ready) {
-            ready.send(()).ok();
-        }
-
         tokio::select! {
             Some((resource, change)) = changes.recv() => {
                 has_new_machines |= state.machines.apply(resource, &change);
@@ -134,7 +134,8 @@ pub async fn run(
             _ = drain.wait_for(|drain| *drain) => return Ok(()),
         }
         has_new_machines = false;
-        state.commit();
+        let result = state.commit();
+        state.record(result);
     }
 }
 
@@ -144,7 +145,7 @@ struct State {
     machines: Machines,
     /// Whether the node had its rules when this process started.
     was_serving: bool,
-    /// `None` until the firewall has been read.
+    /// `None` until the firewall has been read, if the node was serving.
     host_rules: watch::Receiver<Option<Report>>,
     annotation: watch::Sender<Value>,
     /// The loaded rules, with the addresses of the cluster's machines.
@@ -156,10 +157,10 @@ struct State {
 impl State {
     /// Until the firewall and the machines are known, the rules of the previous process stay.
     /// Without such rules there is no traffic to lose, and the machines are added as they arrive.
-    fn commit(&mut self) {
+    fn commit(&mut self) -> Result<(), NetfilterError> {
         let report = self.host_rules.borrow_and_update().clone();
         let has_machines = self.machines.is_synced() || !self.was_serving;
-        let Some(mut report) = report.filter(|_| has_machines) else { return };
+        let Some(mut report) = report.filter(|_| has_machines) else { return Ok(()) };
 
         let routed = self.routed();
         if let Routed::Only(ranges) = &routed {
@@ -174,19 +175,20 @@ impl State {
             firewall: report.firewall.clone(),
         };
 
-        match self.load(exposure) {
-            Ok(()) => self.failure = None,
-            Err(error) => {
-                let message = format!(
-                    "failed to load the rules for clients outside the cluster; will retry: {error}"
-                );
-                if self.failure.replace(message.clone()).as_ref() != Some(&message) {
-                    HostNetwork::current().warn("HostNetworkSetupFailed", message);
-                }
-                return;
-            }
-        }
+        self.load(exposure)?;
         self.publish(report);
+        Ok(())
+    }
+
+    /// A failed write leaves the previous rules in place. Each new cause gets an Event.
+    fn record(&mut self, result: Result<(), NetfilterError>) {
+        let failure = result.err().map(|error| {
+            format!("failed to load the rules for clients outside the cluster; will retry: {error}")
+        });
+        if let Some(message) = failure.clone().filter(|_| failure != self.failure) {
+            HostNetwork::current().warn("HostNetworkSetupFailed", message);
+        }
+        self.failure = failure;
     }
 
     /// An administrator who advertises the Pod CIDRs wants them reached. The Node's annotation

@@ -50,9 +50,6 @@ use crate::{dns, health, kubelet_offline, preflight, published_ports, service_ro
 
 /// Capacity of the channel of sandbox events from the kubelet to network policies.
 const MAX_SANDBOX_EVENTS: usize = 64;
-/// After an upgrade, the firewall's rules need an API server and disk space. Both may depend on the
-/// kubelet, so it does not wait for ever.
-const EXPOSURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The inputs for starting a node.
 pub struct NodeBootstrap {
@@ -246,7 +243,7 @@ impl PreparedNode {
         (PoliciesConfig { node_name, instance, drops }, facts)
     }
 
-    /// Returns once the host's firewall applies to the ports that Services and Pods publish.
+    /// Returns once Services and Pods can publish no port against the host's firewall.
     async fn start_exposure(
         &self,
         shutdown: &ShutdownSignal,
@@ -256,10 +253,8 @@ impl PreparedNode {
         let mut task =
             JoinSet::from_iter([exposure::run(config, informers, ready, shutdown.clone())]);
 
-        match tokio::time::timeout(EXPOSURE_TIMEOUT, is_ready).await {
-            Ok(Ok(())) => {}
-            Ok(Err(_)) => task.join_next().await.expect("it has a task")??,
-            Err(_) => warn!("starting before the host's firewall applies to published ports"),
+        if is_ready.await.is_err() {
+            task.join_next().await.expect("it has a task")??;
         }
         Ok(task)
     }

@@ -206,6 +206,12 @@ impl Firewall {
         Self(filters.filter(|filter| filter.entries().any(Entry::blocks)).collect())
     }
 
+    /// Stands for rules that have not been read yet, and admits no connection.
+    pub fn unread() -> Self {
+        let cause = "the node is still starting";
+        Self::new(&Family::ALL.map(|it| Ruleset::unreadable(it, "the host's firewall", cause)))
+    }
+
     /// Whether it admits every connection.
     pub fn is_open(&self) -> bool {
         self.0.is_empty()

@@ -13,6 +13,7 @@ use knarr_net::HostNetwork;
 use knarr_os::files::{Durability, replace_file};
 use knarr_reconcile_core::Change;
 use tokio::sync::mpsc;
+use tracing::warn;
 
 const PODS: Resource = Resource::new("v1", "pods");
 /// By default, kept ports are compared with those in use every ten minutes.
@@ -33,6 +34,8 @@ pub(super) struct KeptPorts {
     file: PathBuf,
     /// `None` for [`IN_USE`].
     ports: Option<BTreeSet<Port>>,
+    /// Whether the file has `ports`.
+    is_stored: bool,
     /// Those that nothing used at the last check, and its time.
     unused: (BTreeSet<Port>, Instant),
 }
@@ -52,6 +55,7 @@ impl KeptPorts {
         Ok(Self {
             file: file.into(),
             ports: ports.transpose()?,
+            is_stored: true,
             unused: (BTreeSet::new(), Instant::now()),
         })
     }
@@ -71,10 +75,12 @@ impl KeptPorts {
         };
         self.forget_unused(&mut ports, informers, node).await?;
 
-        if self.ports.as_ref() != Some(&ports) {
-            self.store(&ports).map_err(|error| {
-                io::Error::other(format!("failed to write {}: {error}", self.file.display()))
-            })?;
+        // A full disk must not keep the firewall's changes from the published ports.
+        if self.ports.as_ref() != Some(&ports) || !self.is_stored {
+            let stored = self.store(&ports).inspect_err(|error| {
+                warn!(file = %self.file.display(), %error, "failed to store the kept ports");
+            });
+            self.is_stored = stored.is_ok();
             self.ports = Some(ports.clone());
         }
         Ok(ports)
