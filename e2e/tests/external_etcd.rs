@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use knarr_e2e::{Etcd, Machine, Members, Outcome, PATIENCE, Running, alone, eventually};
+use knarr_e2e::{Etcd, Machine, Members, Outcome, Running, alone};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -21,7 +21,7 @@ fn serve(machine: &Machine, words: &str) -> Running {
 }
 
 /// Two servers that share a CA.
-fn two_servers(machine: &Machine, etcd: &Etcd<'_>, words: &[String; 2]) -> [Running; 2] {
+pub(crate) fn two_servers(machine: &Machine, etcd: &Etcd<'_>, words: &[String; 2]) -> [Running; 2] {
     let etcd = format!("--etcd-servers {}", etcd.servers());
     let one = serve(machine, &format!("@data @kubeconfig {etcd} {}", words[0]));
     let pki = machine.path("other/pki");
@@ -412,76 +412,5 @@ fn api_server_follows_an_etcd_restore_but_not_an_empty_etcd() {
         let watch =
             format!("/api/v1/pods?watch=1&timeoutSeconds=5&resourceVersion={}", lost + 9999);
         assert!(machine.kubectl(&format!("get --raw {watch}")).contains(r#""code":410"#));
-    });
-}
-
-/// An `EncryptionConfiguration` for Secrets, whose first key encrypts.
-fn write_keys(machine: &Machine, file: &str, names: &[&str]) {
-    let secret = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
-    let keys = Vec::from_iter(names.iter().map(|it| format!("{{name: {it}, secret: {secret}}}")));
-    let text = format!(
-        "apiVersion: apiserver.config.k8s.io/v1
-kind: EncryptionConfiguration
-resources: [{{resources: [secrets], providers: [{{secretbox: {{keys: [{}]}}}}]}}]
-",
-        keys.join(", ")
-    );
-    fs::write(machine.path(file), text).unwrap();
-}
-
-#[test]
-fn server_without_the_current_key_fails_watches_and_is_unready_until_it_has_it() {
-    alone(|machine| {
-        let etcd = Etcd::start(machine, 1, "http", "");
-        let addresses = ["198.51.100.10", "198.51.100.11"];
-        let flags = [("one.yaml", addresses[0]), ("other.yaml", addresses[1])].map(|(file, ip)| {
-            write_keys(machine, file, &["old"]);
-            format!(
-                "--advertise-address {ip} --encryption-provider-config @{file} \
-                 --encryption-provider-config-automatic-reload"
-            )
-        });
-        let [one, _other] = two_servers(machine, &etcd, &flags);
-        let at = |port: u16, args: &str| {
-            machine.try_kubectl(&format!("-s https://127.0.0.1:{port} {args}"))
-        };
-        let wait_for = |port: u16, args: &str, expected: &str| {
-            eventually(PATIENCE, expected, || at(port, args).out.trim() == expected);
-        };
-        let endpoints = "get endpointslice kubernetes -o jsonpath={.endpoints[*].addresses[0]}";
-        wait_for(6443, endpoints, &addresses.join(" "));
-
-        let create = "create secret generic t --from-literal k=v -o jsonpath=";
-        let before = at(6443, &format!("{create}{{.metadata.resourceVersion}}")).success();
-        write_keys(machine, "one.yaml", &["new", "old"]);
-        one.line("the new key", |line| line.contains("reloaded the encryption"));
-        at(6443, "label secret t a=b").success();
-        assert!(at(6444, "get secret t").failure().contains("unable to transform key"));
-
-        // From before the change, and with initial events.
-        let watch = |query: &str| {
-            let path = "/api/v1/namespaces/default/secrets?watch=true&timeoutSeconds=1";
-            let events = at(6444, &format!("get --raw {path}&{query}")).success();
-            serde_json::from_str::<Value>(&events).unwrap_or_else(|_| panic!("{query}: {events}"))
-        };
-        let resumed = format!("resourceVersion={}", before.trim());
-        let by_name = "fieldSelector=metadata.name%3Dt";
-        for query in [by_name, "resourceVersion=0", &resumed, &format!("{resumed}&{by_name}")] {
-            let event = watch(query);
-            assert!(event["type"] == "ERROR" && event["object"]["code"] == 500, "{query}: {event}");
-        }
-
-        wait_for(6443, endpoints, addresses[0]);
-        assert!(at(6444, "get --raw /readyz").failure().contains("encryption-keys"));
-        at(6444, "get --raw /livez").success();
-        assert!(at(6444, "create secret generic outdated").failure().contains("lacks"));
-        let status = "-n kube-system get configmap knarr-server-status -o jsonpath={.data.*}";
-        wait_for(6443, status, "/registry/secrets/default/t");
-
-        write_keys(machine, "other.yaml", &["new", "old"]);
-        wait_for(6444, "get --raw /readyz", "ok");
-        assert_eq!(watch(&format!("{resumed}&{by_name}"))["type"], "MODIFIED");
-        wait_for(6443, endpoints, &addresses.join(" "));
-        wait_for(6443, status, "");
     });
 }

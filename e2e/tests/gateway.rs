@@ -9,6 +9,7 @@ use std::thread;
 
 use knarr_e2e::{Machine, Outcome, PATIENCE, alone, eventually};
 
+use crate::encryption_keys::write_keys;
 use crate::manifests::{READY_3, nginx, probed_nginx};
 
 const SERVICE: &str = "\
@@ -127,6 +128,40 @@ fn ingress_routes_http_and_tls_to_pods() {
         drop(up);
         machine.knarr("reset --yes @data @root").success();
         machine.assert_as_before();
+    });
+}
+
+#[test]
+fn gateway_starts_without_an_undecryptable_secret_and_gets_it_with_the_key() {
+    alone(|machine| {
+        let flags = "--encryption-provider-config @keys.yaml \
+                     --encryption-provider-config-automatic-reload";
+        let start = |keys: &[&str]| {
+            write_keys(machine, "keys.yaml", keys);
+            let up = machine.start(&format!("{} {flags}", knarr_e2e::UP));
+            up.line("Ready", |line| line.starts_with("Ready"));
+            up
+        };
+        let mut up = start(&["kept"]);
+        machine.import("nginx");
+        machine.apply(&[&nginx(1), SERVICE, INGRESS].join("\n---\n"));
+        write_keys(machine, "keys.yaml", &["lost", "kept"]);
+        up.line("the new key", |line| line.contains("reloaded the encryption"));
+        certificate(machine, "web.example");
+        machine.knarr("down @data @root").success();
+        up.wait();
+
+        let _up = start(&["kept"]);
+        assert!(machine.try_kubectl("get secret web").failure().contains("unable to transform"));
+        let page = "--resolve web.example:80:198.51.100.10 http://web.example/";
+        eventually(PATIENCE, "a page", || curl(page).out.contains("nginx on web-"));
+
+        let ca = machine.path("cert.pem").display().to_string();
+        let secure = format!("--cacert {ca} --resolve web.example:443:198.51.100.10");
+        let is_trusted = || curl(&format!("{secure} https://web.example/")).status.success();
+        assert!(!is_trusted());
+        write_keys(machine, "keys.yaml", &["kept", "lost"]);
+        eventually(PATIENCE, "the certificate", is_trusted);
     });
 }
 

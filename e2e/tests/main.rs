@@ -31,6 +31,7 @@ mod disks;
 mod dns;
 mod docs;
 mod dra;
+mod encryption_keys;
 mod endpoints;
 mod entropy;
 mod envtest;

@@ -590,6 +590,8 @@ fn watch(
         audit: ctx.audit.clone(),
         is_projected: crate::projection::is_requested(info),
         allows_coalescing: query.flag(crate::coalescing::PARAMETER) && filter.is_empty(),
+        // A permission may be limited to one name.
+        allows_placeholders: query.flag(crate::watch::UNREADABLE) && filter.name().is_empty(),
         allows_compression: is_watch_list && ctx.config.features.has(Feature::WatchListCompression),
         kind: kind.clone(),
         filter,

@@ -10,9 +10,9 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use knarr_api_core::{EventType, Kind, Reason, Status};
+use knarr_api_core::{EventType, Kind, ObjectKey, Reason, Status};
 use knarr_apiserver_context_core::convert::served_builtin;
-use knarr_apiserver_context_core::object::{Snapshot, pieces};
+use knarr_apiserver_context_core::object::{Snapshot, key_of, pieces};
 use knarr_apiserver_context_core::stored::readable;
 use knarr_apiserver_context_core::views::Views;
 use knarr_audit_core::Trail;
@@ -22,6 +22,9 @@ use knarr_tables_core::{RowObject, table};
 
 use crate::filter::{Filter, selectable_fields};
 use crate::read::{Rendering, render};
+
+/// The watch parameter that asks for placeholders, and the annotation that they have.
+pub(crate) const UNREADABLE: &str = "knarr.io/unreadable";
 
 /// The starting point of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,6 +109,8 @@ pub struct WatchSpec {
     pub allows_coalescing: bool,
     /// Whether the shell compresses the response if the client accepts gzip.
     pub allows_compression: bool,
+    /// See [`WatchSpec::take_placeholders`].
+    pub(crate) allows_placeholders: bool,
     pub(crate) kind: Arc<Kind>,
     pub(crate) filter: Filter,
     pub(crate) rendering: Rendering,
@@ -230,6 +235,27 @@ impl WatchSpec {
     /// One cannot be decrypted or decoded.
     pub fn check_initial(&self, stored: &[KeyValue]) -> Result<(), Status> {
         stored.iter().try_for_each(|kv| readable(&self.kind, kv))
+    }
+
+    /// If the client allows it, takes the unreadable objects out of `stored`, and returns an initial
+    /// event for each. The selectors cannot be applied to them.
+    pub fn take_placeholders(&self, stored: &mut Vec<KeyValue>) -> Vec<ObservedEvent> {
+        let is_replaced =
+            |kv: &mut KeyValue| self.allows_placeholders && readable(&self.kind, kv).is_err();
+        stored.extract_if(.., is_replaced).map(|kv| self.placeholder(&kv)).collect()
+    }
+
+    /// Has only a name, a namespace and an annotation. Unlike any stored object, it has no UID.
+    fn placeholder(&self, kv: &KeyValue) -> ObservedEvent {
+        let ObjectKey { namespace, name } = key_of(&self.kind, &kv.key);
+        let (namespace, name) = (json!(namespace), json!(name));
+        let (kind, version) = (&self.kind.kind, self.kind.api_version());
+
+        // The order of the fields is canonical, and clients recognise the end.
+        let names = format!(r#""name":{name},"namespace":{namespace}"#);
+        let metadata = format!(r#"{{{names},"annotations":{{"{UNREADABLE}":"true"}}}}"#);
+        let text = format!(r#"{{"kind":"{kind}","apiVersion":"{version}","metadata":{metadata}}}"#);
+        ObservedEvent::new(EventType::Added, text.into(), kv.mod_revision)
     }
 
     /// The first change that the watch cannot report. The watch must end before its revision.

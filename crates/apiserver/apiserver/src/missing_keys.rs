@@ -1,7 +1,9 @@
-//! Takes a server out of service while others encrypt with a key that it lacks. It then fails
-//! `/readyz`, leaves the `kubernetes` Service and encrypts nothing.
+//! Handles a server that lacks a key with which others encrypt. It encrypts nothing. While one of
+//! the others runs, it is also out of service: it fails `/readyz` and leaves the `kubernetes`
+//! Service. Without them, an API that lacks some Secrets is better than none.
 
 use std::sync::Weak;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use knarr_apiserver_core::MissingKeys;
@@ -25,6 +27,9 @@ pub(crate) async fn check(server: Weak<Server>, mut missing: MissingKeys) {
         let object = missing.advance(&stored, |kv| server.lacks_key_of(kv));
         server.set_missing_key(object.map(|key| key.escape_ascii().to_string()));
 
+        let is_out_of_service = server.lacks_key() && !server.do_all_servers_lack_a_key();
+        server.is_out_of_service.store(is_out_of_service, Ordering::Relaxed);
+
         drop((stored, server));
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -34,6 +39,11 @@ impl Server {
     /// While this server lacks a key that others encrypt with: the storage key of such an object.
     pub fn missing_key(&self) -> watch::Receiver<Option<String>> {
         self.object_without_key.subscribe()
+    }
+
+    /// Whether this server lacks a key, and should leave its clients and duties to the others.
+    pub fn is_out_of_service(&self) -> bool {
+        self.is_out_of_service.load(Ordering::Relaxed)
     }
 
     pub(crate) fn lacks_key(&self) -> bool {
@@ -56,7 +66,7 @@ impl Server {
 
     fn set_missing_key(&self, object: Option<String>) {
         match (&object, self.lacks_key()) {
-            (Some(object), false) => warn!(%object, "not ready: {MISSING_KEY}"),
+            (Some(object), false) => warn!(%object, "{MISSING_KEY}"),
             (None, true) => info!("this server has all encryption keys again"),
             _ => return,
         }

@@ -50,8 +50,10 @@ impl Server {
         let needs_bootstrap = path == "healthz" || path.starts_with("readyz");
         let failure = if needs_bootstrap && !self.is_ready() {
             Some("[-]poststarthook/bootstrap failed: not finished\n".to_owned())
-        } else if path.starts_with("readyz") && self.lacks_key() {
+        } else if path.starts_with("readyz") && self.is_out_of_service() {
             Some(format!("[-]encryption-keys failed: {MISSING_KEY}\n"))
+        } else if needs_bootstrap && self.encryption.as_ref().is_some_and(|it| it.is_kms_down()) {
+            Some("[-]kms-providers failed: a KMS plugin is unhealthy; see the log\n".to_owned())
         } else {
             None
         };

@@ -247,8 +247,13 @@ impl Watcher {
 
         let ctx = self.server.context();
         let revision = ctx.snapshot.revision();
-        let stored = self.spec.stored(&ctx.snapshot, &ctx.views);
+        let mut stored = self.spec.stored(&ctx.snapshot, &ctx.views);
         drop(ctx);
+
+        // The error makes a client change to a server that has the key.
+        if !self.server.is_out_of_service() {
+            self.queue.extend(self.spec.take_placeholders(&mut stored).into_iter().map(Next::Seen));
+        }
         self.spec.check_initial(&stored).map_err(WatcherEnd::Failed)?;
 
         let projections = &self.server.event_cache.projections;

@@ -1,5 +1,6 @@
 //! The reflector: one watch per resource, restarted whenever it ends.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -7,7 +8,7 @@ use std::time::{Duration, Instant};
 use knarr_api_core::{Reason, Resource, encoded};
 use knarr_client::discovery::is_unserved;
 use knarr_client::{Backoff, Client, EventType, StreamItem, WatchError, WatchStream};
-use knarr_reconcile_core::{Change, Cursor, WatchItem};
+use knarr_reconcile_core::{ALLOW_PLACEHOLDERS, Change, Cursor, WatchItem};
 use tokio::sync::{Notify, mpsc};
 use tracing::warn;
 
@@ -63,6 +64,13 @@ impl Scope {
     pub fn network_of_nodes() -> Self {
         let selector = "knarr.io/projection=network".to_owned();
         Self { selector, ..Self::all(Resource::new("v1", "nodes")) }
+    }
+
+    /// Accepts a [placeholder](knarr_reconcile_core::is_placeholder) for each object that the server
+    /// cannot decrypt. The reflector then relists until there is none.
+    pub fn with_placeholders(self) -> Self {
+        let separator = if self.selector.is_empty() { "" } else { "&" };
+        Self { selector: [&self.selector, separator, ALLOW_PLACEHOLDERS].concat(), ..self }
     }
 
     /// Lets a server that is behind skip superseded versions, if this is the scope of all
@@ -160,9 +168,17 @@ async fn forward_events(
     restart: &Restart,
     send: &Sender,
 ) -> Option<Duration> {
+    let mut relist_at = None;
     loop {
+        relist_at = relist_at.or_else(|| cursor.is_partial().then(|| Instant::now() + LAST_RETRY));
+        let relist = async {
+            let Some(deadline) = relist_at else { return pending().await };
+            tokio::time::sleep_until(deadline.into()).await;
+        };
+
         let item = tokio::select! {
             item = stream.next() => item,
+            () = relist => return Some(Duration::ZERO),
             () = restart.notify.notified() => {
                 cursor.begin_anew();
                 return Some(Duration::ZERO);

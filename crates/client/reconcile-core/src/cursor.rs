@@ -28,6 +28,17 @@ pub struct Cursor {
     revision: u64,
     /// Whether the initial list is complete.
     synced: bool,
+    has_placeholders: bool,
+}
+
+/// The watch parameter that asks for a placeholder for each object that the server cannot decrypt,
+/// instead of an error.
+pub const ALLOW_PLACEHOLDERS: &str = "knarr.io/unreadable=true";
+
+/// Whether an object is such a placeholder. Users can set its annotation, but not omit the UID.
+pub fn is_placeholder(object: &[u8]) -> bool {
+    object.ends_with(br#""annotations":{"knarr.io/unreadable":"true"}}}"#)
+        && !object.array_windows().any(|it| it == br#""uid":"#)
 }
 
 impl Cursor {
@@ -36,9 +47,19 @@ impl Cursor {
         *self = Self::default();
     }
 
+    /// Whether the complete list had placeholders. No event follows when their objects become
+    /// readable, so the watch must end soon, and the next one relists.
+    pub fn is_partial(&self) -> bool {
+        self.synced && self.has_placeholders
+    }
+
     /// Starts a watch. Returns its query and the change to apply to the cache, if any. `asked` is
     /// the number of relists requested so far.
     pub fn begin(&mut self, asked: u64) -> (String, Option<Change>) {
+        if self.has_placeholders {
+            self.begin_anew();
+        }
+
         // Resume only after a complete list.
         if self.synced {
             let from = self.revision.to_string();
@@ -51,9 +72,12 @@ impl Cursor {
     pub fn handle(&mut self, item: WatchItem) -> Option<Change> {
         let (revision, change) = match item {
             WatchItem::Object(change) => {
-                let (Change::Put(_, revision) | Change::Deleted(_, revision)) = change else {
+                let (Change::Put(ref object, revision) | Change::Deleted(ref object, revision)) =
+                    change
+                else {
                     return None;
                 };
+                self.has_placeholders |= !self.synced && is_placeholder(object);
                 (revision, Some(change))
             }
             WatchItem::Bookmark { revision, initial_end } => {
@@ -75,6 +99,22 @@ mod tests {
 
     fn resumes(cursor: &mut Cursor) -> bool {
         cursor.begin(0).1.is_none()
+    }
+
+    #[test]
+    fn list_with_a_placeholder_is_never_resumed() {
+        let list = |cursor: &mut Cursor, metadata: &str| {
+            let annotations = r#""annotations":{"knarr.io/unreadable":"true"}"#;
+            let object = [r#"{"metadata":{"#, metadata, annotations, "}}"].concat();
+            cursor.handle(WatchItem::Object(Change::Put(object.into(), 7)));
+            cursor.handle(WatchItem::Bookmark { revision: 8, initial_end: true });
+        };
+
+        let mut cursor = Cursor::default();
+        list(&mut cursor, r#""name":"a","#);
+        assert!(cursor.is_partial() && !resumes(&mut cursor));
+        list(&mut cursor, r#""name":"a","uid":"1","#);
+        assert!(!cursor.is_partial() && resumes(&mut cursor));
     }
 
     #[test]

@@ -39,7 +39,7 @@ mod view;
 pub use aggregated::{API_SERVICES, aggregated_version, resources_with};
 pub use controller::{Config, Controller, Ctx, HelmConfig, Key, KindInfo, Wake, Watch};
 pub use correlator::{EventCorrelator, EventSource, Recording};
-pub use cursor::{Cursor, WatchItem};
+pub use cursor::{ALLOW_PLACEHOLDERS, Cursor, WatchItem, is_placeholder};
 pub use definitions::{CUSTOM_KINDS, DEFINITIONS};
 pub use engine::{Activity, Engine, Guard, Observer, Outcome, WorkItem};
 pub use execution::{

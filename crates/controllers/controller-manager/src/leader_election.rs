@@ -41,6 +41,8 @@ pub struct Lease {
     pub peers: Peers,
     /// For a lone server: its store's revision, if writes are waiting or failing.
     pub blocked_at: Arc<dyn Fn() -> Option<u64> + Send + Sync>,
+    /// While this is false, the candidate leaves the lease to others.
+    pub is_eligible: Arc<dyn Fn() -> bool + Send + Sync>,
     /// A Lease with a resourceVersion below this was written before the store's last recovery.
     pub restored_after: u64,
 }
@@ -73,8 +75,15 @@ impl Lease {
         let [duration, renew_deadline, retry_period] = [15, 10, 2].map(Duration::from_secs);
         let timing = LeaseTiming { duration, renew_deadline, retry_period };
         let key = ObjectKey::new("kube-system", name);
-        let blocked_at = Arc::new(|| None);
-        Self { key, holder, timing, peers: Peers::Unknown, blocked_at, restored_after: 0 }
+        Self {
+            key,
+            holder,
+            timing,
+            peers: Peers::Unknown,
+            blocked_at: Arc::new(|| None),
+            is_eligible: Arc::new(|| true),
+            restored_after: 0,
+        }
     }
 
     fn duration(&self) -> Duration {
@@ -107,7 +116,11 @@ pub async fn lead<F: Future<Output = ()>>(
     let mut observed: Option<(String, Instant)> = None;
 
     while !*drain.borrow() {
-        match acquire(&client, &lease, &mut observed).await {
+        let outcome = match (lease.is_eligible)() {
+            true => acquire(&client, &lease, &mut observed).await,
+            false => Ok(false),
+        };
+        match outcome {
             Ok(true) => {
                 info!(lease = lease.key.name, holder = lease.holder, "acquired the leader lease");
                 // Renew in a separate task, so that long work cannot delay it.
@@ -119,6 +132,9 @@ pub async fn lead<F: Future<Output = ()>>(
                         release(&client, &lease).await;
                     }
                     _ = keeper.join_next() => {}
+                }
+                if !(lease.is_eligible)() {
+                    release(&client, &lease).await;
                 }
                 observed = None;
             }
@@ -135,13 +151,18 @@ pub async fn lead<F: Future<Output = ()>>(
     }
 }
 
-/// Renews the lease until a renewal misses its deadline, or another holder has it.
+/// Renews the lease until a renewal misses its deadline, another holder has it, or this candidate
+/// is no longer eligible.
 async fn renew_loop(client: Client, lease: Lease) {
     let mut renewed = Instant::now();
     let mut write_at = renewed + LONE_RENEWAL;
     loop {
         let blocked_at = (lease.blocked_at)();
         tokio::time::sleep(lease.timing.retry_period).await;
+        if !(lease.is_eligible)() {
+            return warn!(lease = lease.key.name, "giving up the leader lease");
+        }
+
         // A store that has stayed blocked at one revision gets a write at once.
         if blocked_at.is_some() && blocked_at == (lease.blocked_at)() {
             write_at = Instant::now();

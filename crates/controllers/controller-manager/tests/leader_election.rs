@@ -66,6 +66,26 @@ impl Candidate {
 }
 
 #[tokio::test]
+async fn leader_that_is_no_longer_eligible_hands_over_at_once() {
+    let client = cluster().await;
+    let (eligible, is_eligible) = watch::channel(true);
+    let mut long = lease("knarr_1", Peers::Group);
+    long.timing.duration = 10 * PATIENCE;
+    long.is_eligible = Arc::new(move || *is_eligible.borrow());
+    let mut first = Candidate::with_lease(client.clone(), long);
+    first.until(true).await;
+
+    eligible.send_replace(false);
+    first.until(false).await;
+    let mut second = Candidate::start(&client, "knarr_2", Peers::Group);
+    second.until(true).await;
+
+    drop(second);
+    eligible.send_replace(true);
+    first.until(true).await;
+}
+
+#[tokio::test]
 async fn lone_server_keeps_its_lease_without_writes_and_notices_a_takeover() {
     let client = cluster().await;
     let key = lease("", Peers::None).key;

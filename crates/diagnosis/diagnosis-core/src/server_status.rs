@@ -80,7 +80,7 @@ fn unmigrated_objects(refusals: &str) -> Finding {
 }
 
 fn missing_key(server: &str, object: &str) -> Finding {
-    let text = format!("server {server} is not ready: it lacks the key that encrypts {object}");
+    let text = format!("server {server} lacks the key that encrypts {object}");
     Finding::new(Code::EncryptionKeyMissing, text).remedy(format!(
         "copy the encryption configuration from another server to it; if it no longer exists, \
          remove the key {MISSING_KEY}{server} from the ConfigMap"

@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_kube_proxy_core::Key;
-use knarr_reconcile_core::{Change, or_default};
+use knarr_reconcile_core::{Change, is_placeholder, or_default};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -70,6 +70,11 @@ impl<T: PartialEq> Objects<T> {
         Ok(match change {
             Change::Restarted(_) => {
                 self.stale = self.rows.keys().cloned().collect();
+                Vec::new()
+            }
+            // The object exists, so the last readable version stays.
+            Change::Put(bytes, _) if is_placeholder(bytes) => {
+                self.stale.remove(&serde_json::from_slice::<Named>(bytes)?.metadata.key());
                 Vec::new()
             }
             Change::Put(bytes, _) => {

@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use knarr_json_core::json;
 use knarr_kube_proxy_core::Key;
-use knarr_reconcile_core::Change;
+use knarr_reconcile_core::{Change, is_placeholder};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Kind;
@@ -82,6 +82,9 @@ impl Replica {
                 let Ok(Named { metadata }) = serde_json::from_slice(object) else { return };
                 let id = (topic, Key { namespace: metadata.namespace, name: metadata.name });
                 self.unlisted.remove(&id);
+                if is_placeholder(object) {
+                    return;
+                }
 
                 if matches!(change, Change::Deleted(..)) {
                     self.pending.insert(id, None);

@@ -106,6 +106,7 @@ fn proxy_has_a_secret_only_while_a_permitted_reference_names_it() {
         (gateway, "{}"),
         (grant, r#"{"tls"}"#),
         ("restart", r#"{"tls"}"#),
+        ("unreadable b/tls", r#"{"tls"}"#),
         ("delete gateway a/g", "{}"),
         ("secret b/tls Yg==", "{}"),
     ] {

@@ -462,10 +462,13 @@ fn scope(topic: Topic) -> Scope {
         return Scope::object(Kind::ConfigMap.resource(), RECORD.0, RECORD.1);
     };
 
+    // One Secret that cannot be decrypted must not stop all sites.
+    let secrets =
+        |field, value| Scope::with_field(kind.resource(), field, value).with_placeholders();
     match kind {
-        Kind::Secret => Scope::with_field(kind.resource(), "type", "kubernetes.io/tls"),
+        Kind::Secret => secrets("type", "kubernetes.io/tls"),
         // Helm's releases are the largest Secrets, and no annotation can use one.
-        Kind::Credentials => Scope::with_field(kind.resource(), "type!", "helm.sh/release.v1"),
+        Kind::Credentials => secrets("type!", "helm.sh/release.v1"),
         Kind::Node => Scope::network_of_nodes(),
         _ => Scope::all(kind.resource()),
     }

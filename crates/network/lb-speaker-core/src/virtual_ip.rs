@@ -25,6 +25,8 @@ pub enum ApiState {
     /// It does not run, or has no quorum.
     #[default]
     Down,
+    /// It runs, but another server should get its clients.
+    OutOfService,
     /// It works through a leader.
     Follower,
     /// It leads its group, or has none.
@@ -53,7 +55,7 @@ impl Server {
             _ if !self.has_carrier => return None,
             ApiState::Follower => FOLLOWER_WAIT,
             ApiState::Down if self.has_gateway => GATEWAY_WAIT,
-            ApiState::Down => return None,
+            ApiState::Down | ApiState::OutOfService => return None,
         };
 
         let spread = Duration::from_millis(fnv64a(&self.mac) % SPREAD_MILLIS);

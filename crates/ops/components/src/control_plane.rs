@@ -306,7 +306,10 @@ impl ControlPlane {
         let base_lease = Lease::new(controller_manager::LEASE, holder.clone());
         let revision = self.server.store().durable().0;
         let restored_after = revision.saturating_sub(knarr_store::mvcc::BUMP);
-        let manager_lease = Some(Lease { peers, blocked_at, restored_after, ..base_lease });
+        let own_server = server.clone();
+        let is_eligible = Arc::new(move || !own_server.is_out_of_service());
+        let manager_lease =
+            Some(Lease { peers, blocked_at, is_eligible, restored_after, ..base_lease });
 
         // Start the controller manager.
         let client = server.clone().client(connection::user(controller_manager::USER));
@@ -673,7 +676,7 @@ async fn serve(
         tasks.spawn(serve);
     }
 
-    virtual_ip::start(config, virtual_ip, server.store(), &mut tasks, shutdown).await?;
+    virtual_ip::start(config, virtual_ip, server, &mut tasks, shutdown).await?;
 
     let etcd_api = etcd::serve_endpoint(
         &config.etcd_endpoint,

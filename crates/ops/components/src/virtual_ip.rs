@@ -6,8 +6,10 @@
 //! stops counting as the leader after two election timeouts.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use knarr_apiserver::Server;
 use knarr_config::control_plane::ControlPlaneConfig;
 use knarr_data_plane::{ControlSocket, Credentials, Desired, Role, Settings};
 use knarr_lb_speaker::{ApiState, VirtualIp};
@@ -27,7 +29,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) async fn start(
     config: &ControlPlaneConfig,
     address: Option<IpAddr>,
-    store: &Store,
+    server: &Arc<Server>,
     tasks: &mut JoinSet<()>,
     shutdown: &ShutdownSignal,
 ) -> Result<(), Fatal> {
@@ -37,9 +39,9 @@ pub(crate) async fn start(
         return Ok(tokio::task::block_in_place(|| socket.stop(1)).map(drop)?);
     };
 
-    let initial = if store.is_leader() { ApiState::Leader } else { ApiState::Down };
+    let initial = if server.store().is_leader() { ApiState::Leader } else { ApiState::Down };
     let (reports, api_state) = watch::channel(initial);
-    tokio::spawn(unless_shutdown(shutdown.clone(), report(store.clone(), reports)));
+    tokio::spawn(unless_shutdown(shutdown.clone(), report(server.clone(), reports)));
 
     let started = match config.has_data_plane {
         true => supervise(config, address, api_state, tasks, shutdown.clone()).await,
@@ -99,12 +101,14 @@ async fn hold_in_process(
 }
 
 /// Sends the state periodically, and at once when this server gains or loses the leadership.
-async fn report(store: Store, reports: watch::Sender<ApiState>) {
+async fn report(server: Arc<Server>, reports: watch::Sender<ApiState>) {
+    let store = server.store();
     while !reports.is_closed() {
         let is_leader = store.is_leader();
         let send_and_pause = async {
             let health = tokio::time::timeout(REPORT_INTERVAL, store.check_health());
             let state = match is_leader {
+                _ if server.is_out_of_service() => ApiState::OutOfService,
                 true => ApiState::Leader,
                 false if matches!(health.await, Ok(Ok(()))) => ApiState::Follower,
                 false => ApiState::Down,
@@ -115,7 +119,7 @@ async fn report(store: Store, reports: watch::Sender<ApiState>) {
 
         tokio::select! {
             () = send_and_pause => {}
-            Some(()) = leadership_changed(&store, is_leader) => {}
+            Some(()) = leadership_changed(store, is_leader) => {}
         }
     }
 }

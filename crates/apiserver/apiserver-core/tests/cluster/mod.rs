@@ -607,12 +607,13 @@ impl Cluster {
         let after = match spec.start {
             WatchStart::After(revision) => revision,
             WatchStart::Initial => {
-                let stored = spec.stored(&self.keyspace.snapshot(), &self.views);
+                let mut stored = spec.stored(&self.keyspace.snapshot(), &self.views);
+                let placeholders = spec.take_placeholders(&mut stored);
                 if let Err(status) = spec.check_initial(&stored) {
                     out.push(spec.failed(&status));
                     return String::from_utf8(out.concat()).unwrap();
                 }
-                for seen in spec.select(self.served(&spec, stored)) {
+                for seen in [placeholders, spec.select(self.served(&spec, stored))].concat() {
                     spec.encode(&seen, self.now, &mut out);
                     spec.event_sent();
                 }

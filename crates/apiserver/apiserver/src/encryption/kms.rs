@@ -130,6 +130,8 @@ struct State {
     known: HashMap<Vec<u8>, Arc<[u8]>>,
     /// When decryption last failed.
     failed: Option<Instant>,
+    /// The result of the last status check.
+    is_healthy: bool,
 }
 
 /// A connector for one Unix socket, which ignores the URI.
@@ -177,8 +179,14 @@ impl Service {
         self.state().writing.is_some()
     }
 
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.state().is_healthy
+    }
+
     async fn refresh(&self) -> Duration {
-        match self.renew().await {
+        let result = self.renew().await;
+        self.state().is_healthy = result.is_ok();
+        match result {
             Ok(()) => HEALTHY_INTERVAL,
             Err(why) => {
                 warn!(provider = self.client.name, %why, "KMS provider is unhealthy");

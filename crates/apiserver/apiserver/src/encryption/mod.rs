@@ -222,6 +222,11 @@ impl Encryption {
         self.providers(&current, &kv.key).iter().any(|provider| provider.has_key_of(&kv.value))
     }
 
+    /// Whether the last check of a KMS plugin has failed.
+    pub(crate) fn is_kms_down(&self) -> bool {
+        self.current.load().services.iter().any(|(_, service)| !service.is_healthy())
+    }
+
     /// Decrypts watch events.
     pub(crate) fn open_events(&self, events: &mut [Event]) {
         let versions = events.iter_mut().flat_map(|event| [&mut event.new, &mut event.old]);

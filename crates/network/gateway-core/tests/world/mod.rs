@@ -229,6 +229,10 @@ impl Fixture {
                 self.restart();
                 String::new()
             }
+            "unreadable" => {
+                self.relist_with_placeholder(rest);
+                String::new()
+            }
             "delete" => {
                 let (kind, name) = rest.split_once(' ').unwrap();
                 self.put(kind, name, "{}", true)
@@ -340,6 +344,21 @@ impl Fixture {
         self.history.push((kind, change));
         self.route();
         self.model.statuses().iter().map(status).collect()
+    }
+
+    /// A new list of TLS Secrets, which has only a placeholder for this one.
+    fn relist_with_placeholder(&mut self, key: &str) {
+        let (namespace, name) = key.split_once('/').unwrap();
+        let names = format!(r#""name":"{name}","namespace":"{namespace}""#);
+        let annotations = r#""annotations":{"knarr.io/unreadable":"true"}"#;
+        let placeholder = format!(r#"{{"metadata":{{{names},{annotations}}}}}"#);
+
+        for change in [Change::Restarted(0), Change::Put(placeholder.into(), 1), Change::Synced(1)]
+        {
+            self.model.apply(Kind::Secret, &change).unwrap();
+            self.replica.apply(Topic::Objects(Kind::Secret), &change);
+        }
+        self.route();
     }
 
     fn backend(&self, name: &str) -> String {
