@@ -1,13 +1,13 @@
 //! Ingress and the Gateway API, from an external client to an nginx backend.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use knarr_e2e::{Machine, Outcome, PATIENCE, alone, eventually};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
 
 use crate::encryption_keys::write_keys;
 use crate::manifests::{READY_3, nginx, probed_nginx};
@@ -347,15 +347,13 @@ fn replaced_ingress_without_a_class_stays_served() {
     });
 }
 
-/// Serves a host from a port of this machine, which it returns.
-fn publish_host_port(machine: &Machine, name: &str, flags: &str) -> TcpListener {
-    let listener = TcpListener::bind("198.51.100.10:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
+/// Creates a Service whose endpoint is a port of this machine.
+fn host_service(machine: &Machine, name: &str, port: u16, protocol: &str) {
     machine.apply(&format!(
         "apiVersion: v1
 kind: Service
 metadata: {{name: {name}}}
-spec: {{ports: [{{port: 80}}]}}
+spec: {{ports: [{{port: 80, appProtocol: {protocol}}}]}}
 ---
 apiVersion: discovery.k8s.io/v1
 kind: EndpointSlice
@@ -365,6 +363,18 @@ endpoints: [{{addresses: [198.51.100.10]}}]
 ports: [{{name: '', port: {port}}}]
 "
     ));
+}
+
+/// The same with a new port, which it returns.
+fn listening_service(machine: &Machine, name: &str) -> TcpListener {
+    let listener = TcpListener::bind("198.51.100.10:0").unwrap();
+    host_service(machine, name, listener.local_addr().unwrap().port(), "http");
+    listener
+}
+
+/// Serves a host from a port of this machine, which it returns.
+fn publish_host_port(machine: &Machine, name: &str, flags: &str) -> TcpListener {
+    let listener = listening_service(machine, name);
     machine.kubectl(&format!("create ingress {name} --rule web.example/*={name}:80 {flags}"));
     listener
 }
@@ -401,11 +411,11 @@ fn curl_notices_that_a_response_of_an_http10_backend_is_cut_off() {
     });
 }
 
+const OK: &str = "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
+const ERROR: &str = "HTTP/1.1 500 Error\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+
 #[test]
 fn separate_gateway_charges_a_canarys_errors_to_the_canary() {
-    const OK: &str = "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
-    const ERROR: &str = "HTTP/1.1 500 Error\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
-
     alone(|machine| {
         let _server = machine.server();
         let _gateway =
@@ -425,6 +435,134 @@ fn separate_gateway_charges_a_canarys_errors_to_the_canary() {
         assert_eq!(blamed(), ["canary"]);
 
         let metrics = curl("127.0.0.1:10262/metrics").success();
-        assert!(metrics.contains(r#"name="canary",code="5xx"}"#), "{metrics}");
+        let series = r#"name="canary",backend="default/canary:80",code="5xx"}"#;
+        assert!(metrics.contains(series), "{metrics}");
+    });
+}
+
+/// Creates or replaces a Gateway with one listener on port 80, and its route.
+fn apply_route(machine: &Machine, protocol: &str, backends: &str) {
+    eventually(PATIENCE, "the definitions", || {
+        machine.try_kubectl("get gatewayclass knarr").status.success()
+    });
+    machine.apply(&format!(
+        "apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {{name: web}}
+spec: {{gatewayClassName: knarr, listeners: [{{name: web, port: 80, protocol: {protocol}}}]}}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: {protocol}Route
+metadata: {{name: web}}
+spec: {{parentRefs: [{{name: web}}], rules: [{{backendRefs: [{backends}]}}]}}
+"
+    ));
+}
+
+#[test]
+fn weighted_backends_have_their_own_series_until_they_leave_the_route() {
+    alone(|machine| {
+        let _server = machine.server();
+        respond_with(listening_service(machine, "stable"), OK);
+        respond_with(listening_service(machine, "canary"), ERROR);
+        apply_route(machine, "HTTP", "{name: stable, port: 80}, {name: canary, port: 80}");
+        eventually(PATIENCE, "a success", || curl("127.0.0.1").status.success());
+        eventually(PATIENCE, "an error", || curl("127.0.0.1").err.contains("500"));
+
+        let has_series = |backend: &str, code: &str| {
+            let labels = format!(r#"name="web",backend="default/{backend}:80",code="{code}"}}"#);
+            machine.kubectl("get --raw /metrics").contains(&labels)
+        };
+        assert!(has_series("stable", "2xx") && has_series("canary", "5xx"));
+        assert!(!has_series("canary", "2xx"));
+
+        apply_route(machine, "HTTP", "{name: stable, port: 80}");
+        eventually(PATIENCE, "the canary's series is removed", || !has_series("canary", "5xx"));
+        assert!(has_series("stable", "2xx"));
+    });
+}
+
+#[test]
+fn tcp_route_forwards_a_backends_reset() {
+    alone(|machine| {
+        let _server = machine.server();
+        let listener = listening_service(machine, "web");
+        thread::spawn(move || {
+            for mut stream in listener.incoming().map(Result::unwrap) {
+                // Closing a socket with unread data resets the connection.
+                stream.write_all(b"half").ok();
+                stream.peek(&mut [0]).ok();
+            }
+        });
+        apply_route(machine, "TCP", "{name: web, port: 80}");
+
+        let mut client = None;
+        eventually(PATIENCE, "the first half", || {
+            client = TcpStream::connect("127.0.0.1:80").ok();
+            client.as_ref().is_some_and(|mut it| it.read_exact(&mut [0; 4]).is_ok())
+        });
+        let mut client = client.unwrap();
+        client.write_all(b"unread").unwrap();
+        let ending = client.read(&mut [0]).map_err(|error| error.kind());
+        assert_eq!(ending, Err(ErrorKind::ConnectionReset));
+    });
+}
+
+/// Port 8001 is an h2c backend that sends GOAWAY after 20 requests. Its `sub_filter` removes
+/// `Content-Length`. Port 8002 is a proxy for it.
+const NGINX: &str = "
+daemon off; master_process off; pid pid; events {}
+http {
+    access_log off; client_body_temp_path .; proxy_temp_path .;
+    fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
+    server {
+        listen 8001 http2; keepalive_requests 20;
+        sub_filter_types *; sub_filter a b; add_trailer X-Sum 7; return 200 ok;
+    }
+    server { listen 8002; location / { grpc_pass 127.0.0.1:8001; } }
+}
+";
+/// nginx as the control, and the gateway.
+const PROXIES: [&str; 2] = ["127.0.0.1:8002", "127.0.0.1:80"];
+
+/// Starts nginx, and waits until both proxies reach its backend.
+fn h2c_backend(machine: &Machine) -> Running {
+    std::fs::write(machine.path("nginx.conf"), NGINX).unwrap();
+    let mut command = Command::new("/usr/sbin/nginx");
+    command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(machine.path(""));
+    let nginx = Running::start("nginx", &mut command);
+
+    host_service(machine, "web", 8001, "kubernetes.io/h2c");
+    apply_route(machine, "HTTP", "{name: web, port: 80}");
+    for proxy in PROXIES {
+        eventually(PATIENCE, proxy, || curl(proxy).status.success());
+    }
+    nginx
+}
+
+#[test]
+fn no_post_fails_when_an_http2_backend_sends_goaway() {
+    alone(|machine| {
+        let _server = machine.server();
+        let _nginx = h2c_backend(machine);
+
+        for proxy in PROXIES {
+            let parallel = "--parallel --parallel-immediate --parallel-max 16";
+            let posts = curl(&format!("{parallel} --data a=b {proxy}/[1-1000]"));
+            assert_eq!(posts.out.matches("ok").count(), 1000, "{proxy}: {:.200}", posts.err);
+        }
+    });
+}
+
+#[test]
+fn http1_client_gets_the_trailers_of_an_http2_backend() {
+    alone(|machine| {
+        let _server = machine.server();
+        let _nginx = h2c_backend(machine);
+
+        for proxy in PROXIES {
+            let chunks = curl(&format!("--raw {proxy}")).out;
+            assert_eq!(chunks, "2\r\nok\r\n0\r\nx-sum: 7\r\n\r\n", "{proxy}");
+        }
     });
 }

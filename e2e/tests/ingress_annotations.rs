@@ -253,9 +253,9 @@ fn annotations_work_as_in_ingress_nginx() {
 
         let logged = r#"method=GET host="h1.example" path="/a" status=308"#;
         assert!(up.output().contains(logged) && !up.output().contains("/unlogged\" status=200"));
-        let labels = r#"{kind="Ingress",namespace="default",name="h1",code="3xx"}"#;
-        let series = format!("knarr_gateway_requests_total{labels}");
-        assert!(machine.kubectl("get --raw /metrics").contains(&series));
+        let route = r#"knarr_gateway_requests_total{kind="Ingress",namespace="default",name="h1","#;
+        let is_redirect = |line: &str| line.starts_with(route) && line.contains(r#"code="3xx""#);
+        assert!(machine.kubectl("get --raw /metrics").lines().any(is_redirect));
 
         machine.kubectl("delete ingress h1");
         eventually(PATIENCE, "only the deleted Ingress has lost its metrics", || {

@@ -169,3 +169,49 @@ fn helm_charts_are_installed_upgraded_adopted_and_uninstalled() {
         assert_eq!(helm(machine, "list --short"), "inline\nold\nstuck\n");
     });
 }
+
+/// An Ingress as the podinfo chart renders it without a `className`.
+const INGRESS: &str = "\
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: site}
+spec:
+  ingressClassName: {{ .Values.className }}
+  rules:
+  - host: {{ .Values.host }}
+    http:
+      paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]
+";
+
+/// The Service is missing, so a served host gets status 503, and any other 404.
+fn is_served(host: &str) -> bool {
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--include", "--header", &format!("Host: {host}"), "127.0.0.1"]);
+    Outcome::of(&mut curl).out.starts_with("HTTP/1.1 503")
+}
+
+#[test]
+fn unchanged_upgrade_keeps_an_ingress_without_a_class_served() {
+    alone(|machine| {
+        let _server = machine.server();
+        machine.wait("ingressclass/knarr", "create");
+        fs::create_dir_all(machine.path("site/templates")).unwrap();
+        let metadata = "apiVersion: v2\nname: site\nversion: 1.0.0\n";
+        fs::write(machine.path("site/Chart.yaml"), metadata).unwrap();
+        fs::write(machine.path("site/templates/ingress.yaml"), INGRESS).unwrap();
+
+        let upgrade = "upgrade --install site ./site --set host=site.example";
+        let class = || machine.value("ingress/site", ".spec.ingressClassName");
+        helm(machine, upgrade);
+        assert_eq!(class(), "knarr");
+        eventually(PATIENCE, "the site", || is_served("site.example"));
+
+        helm(machine, upgrade);
+        assert_eq!(class(), "");
+
+        // The gateway's watch delivers the upgrade before this Ingress.
+        machine.kubectl("create ingress later --class knarr --rule later.example/*=web:80");
+        eventually(PATIENCE, "the later Ingress", || is_served("later.example"));
+        assert!(is_served("site.example"));
+    });
+}

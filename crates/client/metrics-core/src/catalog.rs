@@ -76,8 +76,8 @@ const REQUEST_CODE: &[&str] = &[
 ];
 const TERMINATION: &[&str] =
     &["component", "verb", "group", "version", "resource", "subresource", "scope", "code"];
-const ROUTE: &[&str] = &["kind", "namespace", "name"];
-const ROUTE_CODE: &[&str] = &["kind", "namespace", "name", "code"];
+const ROUTE: &[&str] = &["kind", "namespace", "name", "backend"];
+const ROUTE_CODE: &[&str] = &["kind", "namespace", "name", "backend", "code"];
 const OPERATION: &[&str] = &["operation_type"];
 const RPC: &[&str] = &["grpc_service", "grpc_method", "grpc_type"];
 const RPC_RESULT: &[&str] = &["grpc_service", "grpc_method", "grpc_type", "grpc_code"];
@@ -198,9 +198,11 @@ catalog! {
     }
 
     mod gateway "Gateway"
-        "`/metrics` of the API server on the same machine. Requests that match no rule, or that a \
-         source list denies, have empty labels. Series of deleted routes stay until the gateway's \
-         process is replaced."
+        "`/metrics` of the API server on the same machine, or `http://127.0.0.1:10262/metrics` of \
+         a separate `knarr gateway`. `backend` is the Service port that was chosen for a request, \
+         as `NAMESPACE/SERVICE:PORT`. It is empty if there is none, as for a host outside the \
+         cluster. Requests that match no rule, or that a source list denies, have only a `code`. \
+         The series of a deleted route or backend are removed."
     {
         Gauge knarr_gateway_pool_limit(&["pool"]) "The size of a pool.";
         Counter knarr_gateway_pool_rejections_total(&["pool", "reason"])
@@ -208,7 +210,8 @@ catalog! {
         Gauge knarr_gateway_pool_usage(&["pool"]) "How much of a pool is in use.";
         Histogram knarr_gateway_request_duration_seconds(ROUTE) [DEFAULT]
             "Time until the response headers, by Ingress, HTTPRoute or GRPCRoute.";
-        Counter knarr_gateway_requests_total(ROUTE_CODE) "Requests by route and status class.";
+        Counter knarr_gateway_requests_total(ROUTE_CODE)
+            "Requests by route, backend and status class.";
     }
 
     mod data_plane "Data plane"

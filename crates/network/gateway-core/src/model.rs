@@ -312,11 +312,13 @@ impl<C: Clone + PartialEq> Model<C> {
         kinds.chain(self.needs_config_maps().then_some(Kind::ConfigMap))
     }
 
-    /// Whether the object of a [`crate::RouteName`] existed at the last [`Model::router`].
-    pub fn has_route(&self, kind: &str, namespace: &str, name: &str) -> bool {
+    /// Whether the object of a [`crate::RouteName`] existed at the last [`Model::router`], and had
+    /// the backend with this name unless that is empty.
+    pub fn has_route(&self, kind: &str, namespace: &str, name: &str, backend: &str) -> bool {
         let mut kinds = [Kind::Ingress, Kind::HttpRoute, Kind::GrpcRoute].into_iter();
         let kind = kinds.find(|known| known.name() == kind);
-        kind.is_some_and(|kind| self.offers.contains_key(&(kind, Key::new(namespace, name))))
+        let offer = kind.and_then(|kind| self.offers.get(&(kind, Key::new(namespace, name))));
+        offer.is_some_and(|offer| backend.is_empty() || offer.backends.contains(backend))
     }
 
     /// Whether the initial lists have been received. Until then, an owned hostname may look free.

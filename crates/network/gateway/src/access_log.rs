@@ -27,10 +27,13 @@ pub(crate) fn prune_metrics_if_due(model: &Model<KeyPair>) {
     }
 }
 
-/// Removes the metrics of deleted routes, which would fill the limit on series.
+/// Removes the metrics of deleted routes and of backends that a route has lost, which
+/// would fill the limit on series.
 pub(crate) fn prune_metrics(model: &Model<KeyPair>) {
     let is_wanted = |labels: &[&str]| match labels {
-        [kind, namespace, name, ..] if !kind.is_empty() => model.has_route(kind, namespace, name),
+        [kind, namespace, name, backend, ..] if !kind.is_empty() => {
+            model.has_route(kind, namespace, name, backend)
+        }
         _ => true,
     };
     retain(gateway::knarr_gateway_requests_total, is_wanted);
@@ -51,14 +54,24 @@ impl Observation {
     }
 
     /// Records the response. The query is not logged, because it can hold credentials.
-    pub(crate) fn finish(self, client: IpAddr, route: Option<&RouteName>, status: StatusCode) {
+    pub(crate) fn finish(
+        self,
+        client: IpAddr,
+        route: Option<&RouteName>,
+        backend: &str,
+        status: StatusCode,
+    ) {
         let seconds = self.began.elapsed().as_secs_f64();
         let [kind, namespace, name] =
             route.map_or([""; 3], |it| [it.kind, &it.namespace, &it.name]);
         let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"];
         let class = classes.get(usize::from(status.as_u16() / 100 - 1)).unwrap_or(&"other");
-        count(gateway::knarr_gateway_requests_total, &[kind, namespace, name, class]);
-        observe(gateway::knarr_gateway_request_duration_seconds, &[kind, namespace, name], seconds);
+        count(gateway::knarr_gateway_requests_total, &[kind, namespace, name, backend, class]);
+        observe(
+            gateway::knarr_gateway_request_duration_seconds,
+            &[kind, namespace, name, backend],
+            seconds,
+        );
 
         if route.is_some_and(|route| !route.is_logged) {
             return;
@@ -70,7 +83,7 @@ impl Observation {
         let status = status.as_u16();
 
         info!(
-            %client, %method, host, path, status, seconds, kind, namespace, name,
+            %client, %method, host, path, status, seconds, kind, namespace, name, backend,
             "gateway request"
         );
     }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
+use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, Mutex};
 
 use knarr_gateway_core::{AltName, BackendTls, Redacted};
@@ -13,11 +14,11 @@ use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, Error};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::keys;
+use crate::pool::EndpointStream;
 
 /// A backend's TLS settings, compared by pointer.
 #[derive(Clone, Debug)]
@@ -47,10 +48,11 @@ impl Trusts {
         &self,
         trust: &Trust,
         is_http2: bool,
-        stream: TcpStream,
-    ) -> std::io::Result<TlsStream<TcpStream>> {
+        address: IpAddr,
+        stream: EndpointStream,
+    ) -> std::io::Result<TlsStream<EndpointStream>> {
         let name = match &*trust.0.hostname {
-            "" => Ok(stream.peer_addr()?.ip().into()),
+            "" => Ok(address.into()),
             name => ServerName::try_from(name.to_owned()),
         };
         let config = self.config(trust, is_http2).map_err(std::io::Error::other)?;

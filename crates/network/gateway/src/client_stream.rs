@@ -1,5 +1,5 @@
 //! The byte stream between an HTTP client and hyper: repairs requests that hyper would refuse,
-//! charges large heads, and closes without a TCP reset.
+//! charges large heads, adds trailers, and closes without a TCP reset.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
@@ -18,6 +18,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use crate::buffers::Account;
 use crate::http_server::MAX_HEADERS;
 use crate::quotas::Slot;
+use crate::trailers::LastChunk;
 
 /// nginx's `lingering_timeout` and `lingering_time`.
 const LINGER_PAUSE: Duration = Duration::from_secs(5);
@@ -37,6 +38,8 @@ pub(crate) struct Activity {
     pub(crate) is_upgraded: bool,
     pub(crate) in_flight: usize,
     pub(crate) last_response: Option<Instant>,
+    /// The trailers of the current response, until the next flush takes them.
+    pub(crate) last_chunk: Option<LastChunk>,
 }
 
 impl Activity {
@@ -99,6 +102,8 @@ pub(crate) struct ClientStream<S> {
     /// The head size that is paid for. Buffers keep the size of the largest head.
     head_allowance: usize,
     head_slots: Vec<Slot>,
+    /// Replaces the beginning of the next write.
+    last_chunk: Option<LastChunk>,
     /// The end of the lingering close, and the timer for a pause.
     linger: Option<(Instant, Pin<Box<Sleep>>)>,
 }
@@ -126,6 +131,7 @@ impl<S> ClientStream<S> {
             account,
             head_allowance: FREE_HEAD_BYTES,
             head_slots: Vec::new(),
+            last_chunk: None,
             linger: None,
         })
     }
@@ -216,7 +222,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         cx: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buffer)
+        let Self { stream, last_chunk, .. } = &mut *self;
+        let Some(replacement) = last_chunk else { return Pin::new(stream).poll_write(cx, buffer) };
+
+        let written = ready!(replacement.poll_replace(Pin::new(stream), cx, buffer));
+        *last_chunk = None;
+        Poll::Ready(written)
     }
 
     fn poll_write_vectored(
@@ -224,6 +235,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         cx: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if self.last_chunk.is_some()
+            && let Some(first) = buffers.iter().find(|buffer| !buffer.is_empty())
+        {
+            return self.poll_write(cx, first);
+        }
         Pin::new(&mut self.stream).poll_write_vectored(cx, buffers)
     }
 
@@ -232,6 +248,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let last_chunk = lock(&self.activity).last_chunk.take();
+        if last_chunk.is_some() {
+            self.last_chunk = last_chunk;
+            // The response's body, which this task polls too, can end now.
+            cx.waker().wake_by_ref();
+        }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_gateway_core::{Backend, LocalPort, Protocol, Rule};
+use knarr_http_client::{Filtered, UncleanClose};
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -14,15 +15,15 @@ use tracing::debug;
 
 use crate::Current;
 use crate::accept::{ConnectionSlot, holder};
-use crate::client_writer::ResetOnDrop;
 use crate::headers::Forwarded;
 use crate::hold::Hold;
 use crate::http_server::HttpServer;
 use crate::keys::Tls;
-use crate::pool::Pool;
+use crate::pool::{EndpointStream, Pool};
 use crate::preread::{Opening, Replayed};
 use crate::proxy::{Handshake, Proxy};
 use crate::quotas::{Holder, Slot};
+use crate::resets::ResetOnDrop;
 use crate::retransmissions::Acknowledged;
 use crate::stalls::{LONG_STALL, WriteTimeout};
 use crate::tls_writes::TlsWrites;
@@ -33,7 +34,7 @@ const HANDSHAKE: Duration = Duration::from_secs(10);
 const OVERFLOW: Duration = Duration::from_secs(10);
 
 /// A connection to an endpoint, with its slot.
-type Connected = (Acknowledged<TcpStream>, Slot);
+type Connected = (Acknowledged<EndpointStream>, Slot);
 
 pub(crate) struct AcceptedConnection {
     pub(crate) port: LocalPort,
@@ -94,7 +95,7 @@ impl AcceptedConnection {
                 }
             }
             (Protocol::Http, _) => self.http(opening.replay(), "http", None, reset).await,
-            _ => self.join("", opening.replay()).await,
+            _ => self.join("", opening.replay(), reset).await,
         }
     }
 
@@ -124,11 +125,11 @@ impl AcceptedConnection {
 
     async fn serve_tls(self, begun: TlsRoute, reset: ResetOnDrop) {
         match begun {
-            TlsRoute::Passthrough(name, stream) => self.join(&name, stream).await,
+            TlsRoute::Passthrough(name, stream) => self.join(&name, stream, reset).await,
             TlsRoute::Terminated(handshake, stream) => {
                 let is_stream = self.current.load().stream(self.port, &handshake.name).is_some();
                 match is_stream {
-                    true => self.join(&handshake.name, stream).await,
+                    true => self.join(&handshake.name, stream, reset).await,
                     false => self.http(stream, "https", Some(handshake), reset).await,
                 }
             }
@@ -136,8 +137,11 @@ impl AcceptedConnection {
     }
 
     /// Proxies the whole connection to an endpoint, chosen by the port and the SNI server name.
-    /// A drain does not end it.
-    async fn join<S: AsyncRead + AsyncWrite + Unpin>(self, name: &str, stream: S) {
+    /// A drain does not end it. Each peer gets a reset unless the other has closed its side.
+    async fn join<S>(self, name: &str, stream: S, reset: ResetOnDrop)
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
         if self.open.slot.is_overflow {
             return;
         }
@@ -157,7 +161,8 @@ impl AcceptedConnection {
         };
         let Some((endpoint, _connection)) = connected else { return };
 
-        let mut client = WriteTimeout::new(stream, LONG_STALL);
+        reset.arm();
+        let mut client = WriteTimeout::new(Filtered(stream, UncleanClose), LONG_STALL);
         let mut endpoint = WriteTimeout::new(endpoint, LONG_STALL);
         if let Err(error) = copy_bidirectional(&mut client, &mut endpoint).await {
             debug!(client = %self.client, %error, "connection ended");

@@ -30,11 +30,12 @@ use tokio::time::{Instant, sleep};
 use crate::body::Error;
 use crate::buffers::{Account, ReadLimit};
 use crate::client_stream::{Activity, ClientStream};
-use crate::client_writer::ResetOnDrop;
 use crate::drained;
 use crate::pool::{MAX_HEADER_COUNT, MAX_RESPONSE_HEADERS, SEND_BUFFER};
 use crate::proxy::{Proxy, ResponseBody};
+use crate::resets::ResetOnDrop;
 use crate::stalls::{self, StallLimit, WriteTimeout};
+use crate::trailers::LastChunk;
 
 /// The maximum size of a request's headers.
 pub(crate) const MAX_HEADERS: usize = 64 << 10;
@@ -235,7 +236,7 @@ impl InFlight {
     }
 
     async fn answer(self, request: Request<Incoming>) -> Result<Response<Sending>, Infallible> {
-        let is_http10 = request.version() == Version::HTTP_10;
+        let version = request.version();
         let (request, unread) = LingeringBody::wrap(request);
         // Boxed, so that a long response does not keep the memory of this future.
         let mut response = Box::pin(self.0.proxy.answer(request)).await;
@@ -250,13 +251,14 @@ impl InFlight {
             self.0.stall_limit.raise_to(answer.route_timeout);
         }
 
-        let ends_with_connection = is_http10 && response.body().size_hint().exact().is_none();
-        if ends_with_connection {
+        let ends_with_connection =
+            version == Version::HTTP_10 && response.body().size_hint().exact().is_none();
+        if ends_with_connection || response.status() == StatusCode::SWITCHING_PROTOCOLS {
             self.0.reset.arm();
         }
 
         self.0.announce_close(&mut response);
-        Ok(response.map(|body| Sending { body, _request: self }))
+        Ok(response.map(|body| Sending { body, version, has_trailers: false, request: self }))
     }
 }
 
@@ -271,7 +273,10 @@ impl Drop for InFlight {
 /// A response body on its way to the client.
 struct Sending {
     body: ResponseBody,
-    _request: InFlight,
+    version: Version,
+    /// Whether the body has ended with trailers, which the client's stream sends.
+    has_trailers: bool,
+    request: InFlight,
 }
 
 impl Body for Sending {
@@ -282,13 +287,29 @@ impl Body for Sending {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        if self.has_trailers {
+            let is_flushed = lock(&self.request.0.activity).last_chunk.is_none();
+            return if is_flushed { Poll::Ready(None) } else { Poll::Pending };
+        }
+
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         stalls::note_body_poll(&polled);
+
+        if self.version == Version::HTTP_11
+            && let Poll::Ready(Some(Ok(frame))) = &polled
+            && let Some(trailers) = frame.trailers_ref()
+        {
+            lock(&self.request.0.activity).last_chunk = Some(LastChunk::new(trailers));
+            self.has_trailers = true;
+            // hyper may not flush again before its next poll.
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         polled
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        !self.has_trailers && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::{Request, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1};
@@ -19,8 +19,9 @@ use knarr_http::LingeringBody;
 use knarr_http_client::{Filtered, ReadFilter, UncleanClose};
 use knarr_os::sync::lock;
 use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, join};
+use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf, join};
 use tokio::net::TcpStream;
+use tokio::net::tcp::OwnedReadHalf;
 
 use crate::admission::{RequestPermit, ResponseState};
 use crate::backend_tls::{Trust, Trusts};
@@ -35,6 +36,7 @@ use crate::limits::Permit;
 use crate::multiplexed::{Multiplexed, Stream};
 use crate::quotas::{Holder, Quotas, Slot};
 use crate::reachability::{Reachability, is_unreachable};
+use crate::resets::{ResetOnDrop, ResettingWriter};
 use crate::resolver::Resolver;
 use crate::retransmissions::{Acknowledged, EndpointSocket};
 use crate::small_writes::SmallWrites;
@@ -54,6 +56,9 @@ pub(crate) const MAX_RESPONSE_HEADERS: usize = 256 << 10;
 pub(crate) const SEND_BUFFER: usize = 16 << 10;
 /// An HTTP/2 endpoint always reads, so it has vanished if it acknowledges nothing for this long.
 const HTTP2_USER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A TCP connection to an endpoint.
+pub(crate) type EndpointStream = Join<OwnedReadHalf, ResettingWriter>;
 
 /// An endpoint and its protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -76,6 +81,7 @@ pub(crate) struct Http1 {
     is_busy: bool,
     /// Whether the endpoint has sent anything since the last request.
     has_received: Arc<AtomicBool>,
+    reset: ResetOnDrop,
 }
 
 impl Drop for Http1 {
@@ -102,7 +108,12 @@ impl Sender {
                 {
                     exchange.set_connection(connection.driver.task.clone());
                 }
-                connection.sender.try_send_request(request).await
+
+                let response = connection.sender.try_send_request(request).await?;
+                if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                    connection.reset.arm();
+                }
+                Ok(response)
             }
             Self::Http2(stream) => {
                 if let Some(body) = request.body_mut().streamed() {
@@ -270,14 +281,18 @@ impl Pool {
         Ok((stream, socket))
     }
 
-    /// Opens a connection for a TCP or TLS route.
+    /// Opens a connection for a TCP or TLS route. It is reset if it is dropped before its shutdown.
     pub(crate) async fn connect_stream(
         &self,
         target: Target,
         timeout: Duration,
-    ) -> std::io::Result<Acknowledged<TcpStream>> {
+    ) -> std::io::Result<Acknowledged<EndpointStream>> {
         let (stream, socket) = self.dial(target, timeout).await?;
-        Ok(socket.watch(stream))
+        let reset = ResetOnDrop::default();
+        reset.arm();
+
+        let (reader, writer) = stream.into_split();
+        Ok(socket.watch(join(reader, ResettingWriter::new(writer, reset))))
     }
 
     /// Opens an HTTP connection to an endpoint.
@@ -293,17 +308,21 @@ impl Pool {
             SockRef::from(&stream).set_tcp_user_timeout(Some(HTTP2_USER_TIMEOUT))?;
         }
 
+        let reset = ResetOnDrop::default();
+        let (reader, writer) = stream.into_split();
+        let writer = ResettingWriter::new(writer, reset.clone());
         match &endpoint.trust {
             None => {
-                let (reader, writer) = stream.into_split();
                 let stream = socket.watch(join(reader, SmallWrites(writer)));
-                self.handshake(endpoint, stream, slot).await
+                self.handshake(endpoint, stream, reset, slot).await
             }
             Some(trust) => {
-                let begun = self.trusts.connect(trust, endpoint.is_http2, stream);
+                let address = endpoint.target.address.ip();
+                let begun =
+                    self.trusts.connect(trust, endpoint.is_http2, address, join(reader, writer));
                 let stream = tokio::time::timeout(tls_timeout, begun).await??;
                 let stream = socket.watch(Filtered(Box::new(stream), UncleanClose));
-                self.handshake(endpoint, stream, slot).await
+                self.handshake(endpoint, stream, reset, slot).await
             }
         }
     }
@@ -312,6 +331,7 @@ impl Pool {
         self: &Arc<Self>,
         endpoint: Endpoint,
         stream: S,
+        reset: ResetOnDrop,
         slot: Slot,
     ) -> std::io::Result<Sender>
     where
@@ -346,7 +366,7 @@ impl Pool {
             .map_err(failed)?;
         // An error reaches the request or the body that it ends.
         let driver = Driver::spawn(async { drop(connection.with_upgrades().await) });
-        Ok(Sender::Http1(Http1 { sender, driver, is_busy: false, has_received }))
+        Ok(Sender::Http1(Http1 { sender, driver, is_busy: false, has_received, reset }))
     }
 }
 

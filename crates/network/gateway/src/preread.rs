@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, Chain, Join, join};
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedReadHalf;
 
-use crate::client_writer::{ClientWriter, ResetOnDrop};
+use crate::resets::{ResetOnDrop, ResettingWriter};
 use crate::small_writes::SmallWrites;
 
 /// The maximum number of bytes read before routing: the largest TLS ClientHello.
@@ -20,7 +20,8 @@ const MAX_OPENING: usize = 16 << 10;
 const READ_SIZE: usize = 2 << 10;
 
 /// A connection whose already read bytes are replayed.
-pub(crate) type Replayed = Join<Chain<Cursor<BytesMut>, OwnedReadHalf>, SmallWrites<ClientWriter>>;
+pub(crate) type Replayed =
+    Join<Chain<Cursor<BytesMut>, OwnedReadHalf>, SmallWrites<ResettingWriter>>;
 
 /// A connection, and what has been read of it.
 pub(crate) struct Opening {
@@ -37,7 +38,7 @@ impl Opening {
     /// The connection with all read bytes replayed, except a PROXY protocol header.
     pub(crate) fn replay(self) -> Replayed {
         let (reader, writer) = self.stream.into_split();
-        let writer = ClientWriter::new(writer, self.reset);
+        let writer = ResettingWriter::new(writer, self.reset);
         join(AsyncReadExt::chain(Cursor::new(self.read), reader), SmallWrites(writer))
     }
 

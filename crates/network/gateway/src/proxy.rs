@@ -26,6 +26,7 @@ use knarr_gateway_core::{
     forwarded_client, is_trusted, normalised, normalised_path, without_port,
 };
 use knarr_http::LingeringBody;
+use knarr_http_client::{Filtered, UncleanClose};
 use rustls::pki_types::CertificateDer;
 use tokio::io::copy_bidirectional;
 use tokio::sync::Notify;
@@ -208,8 +209,10 @@ impl Proxy {
             *body = Full::default();
         }
 
-        let route = verdict.as_ref().ok().and_then(Verdict::route).map(Arc::as_ref);
-        observation.finish(self.client, route, response.status());
+        let verdict = verdict.as_ref().ok();
+        let route = verdict.and_then(Verdict::route).map(Arc::as_ref);
+        let backend = verdict.and_then(Verdict::chosen).map_or("", |chosen| &chosen.name);
+        observation.finish(self.client, route, backend, response.status());
         response
     }
 
@@ -497,8 +500,8 @@ impl Proxy {
             response.version() == Version::HTTP_2 && !response.body().is_end_stream();
         let mut response =
             self.finish(response, upgrade_protocol.is_some().then_some(client_upgrade))?;
-        if wants_chunked_trailers && has_http2_body {
-            trailers::announce(response.headers_mut());
+        if wants_chunked_trailers && has_http2_body && trailers::are_expected(response.headers()) {
+            trailers::use_chunks(response.headers_mut());
         }
         Ok(response)
     }
@@ -600,7 +603,7 @@ impl Proxy {
     }
 
     /// Prepares an endpoint's response for the client. After an upgrade, it proxies between the
-    /// two.
+    /// two, whose sockets are reset unless the copy shuts them down.
     fn finish(
         &self,
         mut response: Response<Answer>,
@@ -634,7 +637,7 @@ impl Proxy {
             tokio::spawn(async move {
                 let _held = (permits, slots);
                 if let (Ok(client), Ok(endpoint)) = tokio::join!(client, endpoint) {
-                    let mut client = TokioIo::new(client);
+                    let mut client = Filtered(TokioIo::new(client), UncleanClose);
                     let mut endpoint = TokioIo::new(endpoint);
                     tokio::select! {
                         _ = copy_bidirectional(&mut client, &mut endpoint) => {}

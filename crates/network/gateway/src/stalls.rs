@@ -76,11 +76,19 @@ pub(crate) struct WriteTimeout<S> {
     timeout: StallLimit,
     timer: Option<Pin<Box<Sleep>>>,
     delays_errors: bool,
+    /// Whether a write has failed with a reset, which the kernel reports only once.
+    was_reset: bool,
 }
 
 impl<S: Unpin> WriteTimeout<S> {
     pub(crate) fn new(stream: S, timeout: impl Into<StallLimit>) -> Self {
-        Self { stream, timeout: timeout.into(), timer: None, delays_errors: false }
+        Self {
+            stream,
+            timeout: timeout.into(),
+            timer: None,
+            delays_errors: false,
+            was_reset: false,
+        }
     }
 
     /// For an HTTP/1 backend, which may refuse an upload and close. hyper would report the failed
@@ -96,7 +104,10 @@ impl<S: Unpin> WriteTimeout<S> {
     ) -> Poll<io::Result<T>> {
         let (wait, error) = match write(Pin::new(&mut self.stream), cx) {
             Poll::Pending => (self.timeout.get(), io::ErrorKind::TimedOut.into()),
-            Poll::Ready(Err(error)) if self.delays_errors => (ERROR_DELAY, error),
+            Poll::Ready(Err(error)) if self.delays_errors => {
+                self.was_reset |= error.kind() == io::ErrorKind::ConnectionReset;
+                (ERROR_DELAY, error)
+            }
             ready => {
                 self.timer = None;
                 return ready;
@@ -120,7 +131,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        let room = buffer.remaining();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+
+        let is_end_of_stream = room > 0 && buffer.remaining() == room;
+        if is_end_of_stream && self.was_reset {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -187,7 +205,8 @@ pub(crate) async fn supervise_stream(
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncWriteExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
 
     use super::*;
 
@@ -209,6 +228,24 @@ mod tests {
         let (stream, _peer) = tokio::io::duplex(1);
         let written = WriteTimeout::new(stream, LIMIT).write_all(b"ab").await;
         assert_eq!(written.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn reset_that_fails_a_write_also_fails_the_last_read() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut peer, _) = listener.accept().await.unwrap();
+        peer.write_all(b"half").await.unwrap();
+        SockRef::from(&peer).set_linger(Some(Duration::ZERO)).unwrap();
+        drop(peer);
+
+        let mut stream = WriteTimeout::new(stream, LONG_STALL).delaying_errors();
+        while stream.write_all(b"upload").await.is_ok() {}
+
+        let mut received = Vec::new();
+        let error = stream.read_to_end(&mut received).await.unwrap_err();
+        assert_eq!(received, b"half");
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
     }
 
     #[tokio::test]

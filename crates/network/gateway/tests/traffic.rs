@@ -6,6 +6,7 @@ mod drain;
 mod pools;
 mod repeats;
 mod requests;
+mod resets;
 mod sleep;
 mod tls;
 

@@ -204,3 +204,31 @@ fn trailers_of_an_http2_endpoint_reach_an_http1_client() {
         assert!(gateway.get("/", "").ends_with("\n\nb"));
     }
 }
+
+/// As nginx's `grpc_pass` does. The bodies exceed the socket's buffer, and the requests are
+/// pipelined.
+#[test]
+fn http1_client_gets_undeclared_trailers_without_asking() {
+    for length in [0, 1, 4 << 20] {
+        let gateway = h2c_gateway(http2_endpoint(move |_, mut respond| async move {
+            let mut trailers = trailer("x-sum");
+            trailers.extend(trailer("set-cookie"));
+
+            let mut body = respond.send_response(Response::new(()), false).unwrap();
+            body.send_data(vec![b'z'; length].into(), false).unwrap();
+            body.send_trailers(trailers).unwrap();
+        }));
+
+        let get = "GET / HTTP/1.1\r\nHost: h\r\n";
+        let answers = gateway.ask(&format!("{get}\r\n{get}Connection: close\r\n\r\n"));
+        let answers = Vec::from_iter(answers.split("HTTP/1.1 200 OK").skip(1));
+        assert_eq!(answers.len(), 2);
+        for answer in answers {
+            assert!(answer.ends_with("\n0\nx-sum: 7\n\n"), "{length}");
+            assert_eq!(answer.matches('z').count(), length);
+        }
+
+        let http10 = gateway.ask("GET / HTTP/1.0\r\nHost: h\r\n\r\n");
+        assert_eq!(http10.split_once("\n\n").unwrap().1.len(), length);
+    }
+}

@@ -1,7 +1,7 @@
-//! The write side of a client's socket, which can end with a TCP reset.
+//! The write side of a socket, which can end with a TCP reset.
 //!
-//! HTTP/1.0 has no chunks, so the close of the connection ends a body without a length. Only a
-//! reset tells the client that such a body is incomplete.
+//! The close of the connection ends an HTTP/1.0 body without a length, the stream of a TCP or TLS
+//! route, and an upgraded connection. Only a reset tells the peer that these are incomplete.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -26,13 +26,13 @@ impl ResetOnDrop {
     }
 }
 
-pub(crate) struct ClientWriter {
+pub(crate) struct ResettingWriter {
     /// `None` only while it is dropped.
     half: Option<OwnedWriteHalf>,
     reset: ResetOnDrop,
 }
 
-impl ClientWriter {
+impl ResettingWriter {
     pub(crate) fn new(half: OwnedWriteHalf, reset: ResetOnDrop) -> Self {
         Self { half: Some(half), reset }
     }
@@ -42,7 +42,7 @@ impl ClientWriter {
     }
 }
 
-impl AsyncWrite for ClientWriter {
+impl AsyncWrite for ResettingWriter {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -73,7 +73,7 @@ impl AsyncWrite for ClientWriter {
     }
 }
 
-impl Drop for ClientWriter {
+impl Drop for ResettingWriter {
     fn drop(&mut self) {
         let Some(half) = self.half.take_if(|_| self.reset.0.load(Ordering::Relaxed)) else {
             return;
@@ -81,7 +81,7 @@ impl Drop for ClientWriter {
 
         let stream: &TcpStream = half.as_ref();
         if let Err(error) = SockRef::from(stream).set_linger(Some(Duration::ZERO)) {
-            debug!(%error, "failed to reset a client's connection");
+            debug!(%error, "failed to reset a connection");
         }
         // Its own drop would send a FIN first.
         half.forget();
