@@ -10,7 +10,7 @@ use knarr_api_core::ip::Cidr;
 use knarr_reconcile_core::Change;
 use serde::Deserialize;
 
-use crate::paths::PodRouting;
+use crate::paths::{PodRouting, answers_routed_probes};
 use crate::wireguard::PublicKey;
 use knarr_kube_proxy_core::NodeTopology;
 use knarr_kube_proxy_core::Nodes;
@@ -43,6 +43,7 @@ pub(crate) struct Node {
     sources: Vec<IpAddr>,
     /// `None` if the node answers no path probes.
     pub(crate) routing: Option<PodRouting>,
+    pub(crate) answers_routed_probes: bool,
     pub(crate) is_server: bool,
 }
 
@@ -144,6 +145,7 @@ fn decode(bytes: &[u8]) -> Result<(String, Node), serde_json::Error> {
             .take(MAX_SOURCE_ADDRESSES)
             .collect(),
         routing: PodRouting::of_node(&routing, &status.node_info.kubelet_version),
+        answers_routed_probes: answers_routed_probes(&status.node_info.kubelet_version),
         is_server: labels.contains_key(CONTROL_PLANE),
     };
     Ok((metadata.name, node))
@@ -171,6 +173,11 @@ impl NodeTable {
     /// The setting that a Node publishes; `None` if it is unknown or answers no path probes.
     pub fn pod_routing(&self, node: &str) -> Option<PodRouting> {
         self.nodes.get(node)?.routing
+    }
+
+    /// Whether a Node is known, and its release answers probes that have crossed a router.
+    pub(crate) fn answers_routed_probes(&self, node: &str) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.answers_routed_probes)
     }
 
     /// Applies a watch event. Returns whether a relevant field changed.

@@ -198,6 +198,7 @@ impl NodeTable {
         let routers = self.pod_routers(node_name).unwrap_or_default();
         let external = self.wireguard_endpoints(node_name).unwrap_or_default();
         let local_routing = self.pod_routing(node_name);
+        let probes_routers = self.answers_routed_probes(node_name);
         let servers = self.iter().filter(|(_, node)| node.is_server);
         let server_routing = servers.filter_map(|(_, node)| node.routing).max();
 
@@ -224,11 +225,13 @@ impl NodeTable {
                 // The node has not reported its addresses yet.
                 let Some(mut way) = way else { continue };
 
-                // A direct route is a path, which may use the tunnel instead.
+                // A direct route is a path, which may use the tunnel instead. Only a reply leads
+                // back from the tunnel, so both ends must answer.
                 if let RouteKind::Gateway(gateway) = way
                     && let Some(routing) =
                         pair_routing([local_routing, node.routing], server_routing)
                     && let Some(path) = plan.path((name, node), *pods, gateway, routing)
+                    && (path.router.is_none() || (probes_routers && node.answers_routed_probes))
                 {
                     way = plan.add_path(path, node, selection);
                 }

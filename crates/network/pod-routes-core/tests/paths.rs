@@ -158,15 +158,20 @@ fn both_ends_follow_a_filter_in_one_direction_and_its_removal() {
     assert!(pair.asymmetry < Duration::from_secs(1), "{:?}", pair.asymmetry);
 }
 
-/// The plan of one of two nodes, each behind a router of its own subnet.
 fn routed_plan(end: usize, selection: &Selection) -> RoutePlan {
+    routed_plan_of(["0.6.0"; 2], end, selection)
+}
+
+/// The plan of one of two nodes, each behind a router of its own subnet.
+fn routed_plan_of(releases: [&str; 2], end: usize, selection: &Selection) -> RoutePlan {
     let mut table = NodeTable::default();
-    for index in 0..2 {
+    for (index, release) in releases.into_iter().enumerate() {
         let node = json!({
             "metadata": {"name": format!("n{index}"),
                 "annotations": {POD_ROUTING: "auto", POD_ROUTERS: format!("10.0.{index}.1")}},
             "spec": {"podCIDRs": [pods(index).to_string()]},
-            "status": {"addresses": [{"type": "InternalIP", "address": format!("10.0.{index}.9")}]},
+            "status": {"addresses": [{"type": "InternalIP", "address": format!("10.0.{index}.9")}],
+                "nodeInfo": {"kubeletVersion": format!("v1.36.2+knarr{release}")}},
         });
         table.apply(&Change::Put(serde_json::to_vec(&node).unwrap().into(), 1)).unwrap();
     }
@@ -204,6 +209,41 @@ fn both_ends_tunnel_while_one_lacks_its_bgp_session_without_a_change_of_the_node
     set_session(&mut pair, 0, true);
     pair.run(2, |_, _| true);
     assert_eq!(routes(&pair), native);
+}
+
+/// Before 0.6.0, a node follows the routers in the Nodes' annotations, and answers no routed probe.
+#[test]
+fn inherited_tunnel_is_kept_only_for_a_routed_peer_that_can_answer() {
+    let native = "10.42.1.0/24 via 10.0.0.1";
+    let tunnelled = "10.42.1.0/24 in packets to 10.0.1.9";
+    let inherited = Selection { tunnelled: [pods(1)].into(), probes_tunnel: false };
+
+    for (releases, expected) in [
+        (["0.6.0", "0.6.0"], tunnelled),
+        (["0.6.0", "0.5.0"], native),
+        (["0.6.0", "0.4.1"], native),
+        // The peer does not know of this node's upgrade yet.
+        (["0.5.0", "0.6.0"], native),
+    ] {
+        let mut prober = Prober::new(7, inherited.clone());
+        prober.set_paths(&routed_plan_of(releases, 0, &inherited).paths, Duration::ZERO);
+        while let Some(now) = prober.deadline().filter(|now| now.as_secs() < 60) {
+            prober.handle_timeout(now);
+        }
+
+        let (selection, report) = prober.poll_change().unwrap();
+        let route = routed_plan_of(releases, 0, &selection).routes.pop_first().unwrap();
+        assert_eq!(route.to_string(), expected, "{releases:?}");
+        assert_eq!(report.paths.is_empty(), expected == native, "{releases:?}");
+    }
+}
+
+#[test]
+fn tunnel_to_a_routed_peer_ends_with_its_rollback() {
+    let selection = Selection { tunnelled: [pods(1)].into(), probes_tunnel: true };
+
+    assert!(routed_plan_of(["0.6.0", "0.6.0"], 0, &selection).has_tunnels());
+    assert!(!routed_plan_of(["0.6.0", "0.5.0"], 0, &selection).has_tunnels());
 }
 
 #[test]

@@ -28,6 +28,13 @@ pub use report::{PATH_REPORT, PathReport, PathState};
 pub const POD_ROUTING: &str = "network.knarr.io/pod-routing";
 /// These leave the annotation behind after a rollback.
 const RELEASES_WITHOUT_PROBES: [&str; 3] = ["+knarr0.1.", "+knarr0.2.", "+knarr0.3."];
+/// These answer probes only from nodes on the same link.
+const RELEASES_WITHOUT_ROUTED_PROBES: [&str; 2] = ["+knarr0.4.", "+knarr0.5."];
+
+/// Whether a node that answers probes also answers those that have crossed a router.
+pub(crate) fn answers_routed_probes(kubelet_version: &str) -> bool {
+    !RELEASES_WITHOUT_ROUTED_PROBES.iter().any(|it| kubelet_version.contains(it))
+}
 
 /// The setting of `--pod-routing`. Between two nodes, the greater one applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
