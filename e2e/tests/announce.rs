@@ -12,6 +12,7 @@ use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually, even
 use rustix::process::Signal;
 use rustix::thread::move_into_link_name_space;
 
+use crate::host_network::until_event;
 use crate::manifests::nginx;
 
 #[track_caller]
@@ -485,5 +486,6 @@ fn pod_traffic_uses_the_bgp_router_and_falls_back_to_the_tunnel() {
             let why = machine.knarr("why node/near @kubeconfig").out;
             why.contains("node/near has no BGP session with bgppeer/near")
         });
+        until_event(machine, "near", "BGPSessionFailed", "with near at 198.51.100.1 failed");
     });
 }

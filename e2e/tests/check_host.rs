@@ -10,11 +10,13 @@ fn sh(machine: &Machine, script: &str) {
     Outcome::of(Command::new("sh").args(["-ec", script]).current_dir(machine.path(""))).success();
 }
 
-/// Whether the check succeeds, and its findings other than "ok".
+/// Whether the check succeeds, and its findings other than "ok". The conntrack table is left out:
+/// it is the real machine's.
 fn check(machine: &Machine) -> (bool, Vec<String>) {
     let outcome = machine.knarr("check host @data @root -o json");
     let tree: Value = serde_json::from_str(&outcome.out).unwrap();
     let findings = tree["findings"].as_array().unwrap().iter();
+    let findings = findings.filter(|it| it["check"] != "conntrack");
     let line = |it: &Value| {
         ["severity", "check", "message"].map(|key| it[key].as_str().unwrap()).join(" ")
     };

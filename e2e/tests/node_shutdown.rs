@@ -107,10 +107,15 @@ spec:
 fn graceful_node_shutdown_terminates_critical_pods_last() {
     alone(|machine| {
         let logind = Logind::start(machine);
-        let flags = "--shutdown-grace-period 40s --shutdown-grace-period-critical-pods 20s";
-        let mut command = machine.command(&format!("{UP} {flags}"));
-        let up = Running::start("up", command.env("DBUS_SYSTEM_BUS_ADDRESS", &logind.address));
-        up.line("Ready", |line| line.starts_with("Ready"));
+        let start = |period: &str| {
+            let critical = "--shutdown-grace-period-critical-pods 20s";
+            let line = format!("{UP} --shutdown-grace-period {period} {critical}");
+            let mut command = machine.command(&line);
+            let up = Running::start("up", command.env("DBUS_SYSTEM_BUS_ADDRESS", &logind.address));
+            up.line("Ready", |line| line.starts_with("Ready"));
+            up
+        };
+        let mut up = start("40s");
         machine.import("busybox");
         machine.apply(&pod("critical", "priorityClassName: system-node-critical"));
         machine.apply(&pod("usual", ""));
@@ -136,6 +141,14 @@ fn graceful_node_shutdown_terminates_critical_pods_last() {
         machine.wait("node/node-1", "condition=Ready=False");
         machine.apply(&pod("late", "nodeName: node-1"));
         machine.wait("pod/late", "jsonpath={.status.reason}=NodeShutdown");
+
+        up.end(Signal::TERM);
+        fs::write("/run/systemd/logind.conf.d/zzz.conf", "InhibitDelayMaxSec=10").unwrap();
+        let _up = start("50s");
+        eventually(PATIENCE, "`why` says that a later drop-in wins", || {
+            let why = machine.knarr("why node/node-1 @kubeconfig").out;
+            why.contains("ShutdownDelayLimited") && why.contains("another file overrides")
+        });
     });
 }
 

@@ -185,7 +185,9 @@ fn cluster_works_with_subordinate_ids_and_delegated_cgroups() {
     alone(|machine| {
         let cgroups = sh(DELEGATE, &[&machine.claim_cgroup()]);
         let user = User::new(machine, "ann:200000:65536", cgroups);
-        assert!(!user.run("knarr check host").success().contains("warning"));
+        let checked = user.run("knarr check host").success();
+        // The conntrack table is the real machine's.
+        assert!(!checked.replace("warning  conntrack", "").contains("warning"), "{checked}");
         user.create("--nodes 2 --registry --allow-host-loopback 5001");
         user.assert_serves();
         user.assert_reaches_only_what_it_may();

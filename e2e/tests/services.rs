@@ -6,8 +6,9 @@ use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
-use knarr_e2e::{PATIENCE, alone, eventually};
+use knarr_e2e::{Outcome, PATIENCE, alone, eventually};
 
+use crate::host_network::until_event;
 use crate::manifests::{READY_3, nginx};
 
 const ADDRESS: &str = "10.43.0.50";
@@ -94,7 +95,7 @@ fn kube_proxy_runs_standalone() {
 }
 
 #[test]
-fn node_raises_a_small_conntrack_table() {
+fn node_reports_or_raises_a_small_conntrack_table() {
     alone(|machine| {
         // The table is the real machine's, so files stand in for its sysctls.
         let [max, buckets] = ["max", "buckets"].map(|name| {
@@ -106,7 +107,27 @@ fn node_raises_a_small_conntrack_table() {
             move || std::fs::read_to_string(&file).unwrap().trim().parse::<u64>().ok()
         });
 
+        let remount = |mode: &str| {
+            let options = format!("remount,bind,{mode}");
+            let sysctl = "/proc/sys/net/netfilter/nf_conntrack_max";
+            Outcome::of(Command::new("mount").args(["-o", &options, sysctl])).success();
+        };
+        let check = || machine.knarr("check host @data @root").success();
+        let remedy = "set net.netfilter.nf_conntrack_max=";
+
+        // As in a container.
+        remount("ro");
+        assert!(check().contains(remedy));
         let _up = machine.up();
+        until_event(machine, "node-1", "ConntrackTableSmall", "from 7680 entries");
+        let why = machine.knarr("why node/node-1 @kubeconfig").out;
+        assert!(why.contains(remedy), "{why}");
+
+        remount("rw");
+        assert!(!check().contains(remedy));
+        let data_plane = crate::data_plane::process(machine, "data plane of node").unwrap();
+        Outcome::of(Command::new("busybox").args(["kill", "-9", &data_plane.to_string()]))
+            .success();
         eventually(PATIENCE, "both are raised", || {
             max() >= Some(131_072) && buckets() >= Some(32_768)
         });

@@ -93,7 +93,7 @@ fn links(prefix: &str) -> Vec<String> {
 }
 
 #[track_caller]
-fn until_event(machine: &Machine, node: &str, reason: &str, words: &str) {
+pub(crate) fn until_event(machine: &Machine, node: &str, reason: &str, words: &str) {
     let selector = format!("involvedObject.name={node},involvedObject.kind=Node,reason={reason}");
     eventually(PATIENCE, &format!("an Event {reason} says {words:?}"), || {
         machine.kubectl(&format!("get events --field-selector {selector}")).contains(words)

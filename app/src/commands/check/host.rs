@@ -6,8 +6,8 @@ use std::path::Path;
 use clap::Args;
 use knarr_api_core::ip::Cidr;
 use knarr_check::host::{
-    Evacuation, Finding, Severity, bridge_netfilter, firewall, mount_propagation, node, overlaps,
-    port,
+    Evacuation, Finding, Severity, bridge_netfilter, conntrack_table, firewall, mount_propagation,
+    node, overlaps, port,
 };
 use knarr_config::instance::InstanceFlags;
 use knarr_json_core::json;
@@ -61,6 +61,7 @@ pub(crate) async fn run(flags: HostFlags) -> Result<(), Fatal> {
     let paths = NodePaths::new(&flags.place.root_dir);
     let is_embedded = flags.container_runtime_endpoint.is_none();
     let mut findings = node(&paths, is_embedded, &flags.cluster_cidr, Evacuation::Forbidden).await;
+    findings.push(conntrack_table());
     if knarr_rootless::is_inside() {
         // The ports, routes and firewall of a rootless node are its own.
         return report(&flags, &findings);

@@ -7,6 +7,7 @@ use core::fmt::Display;
 use core::time::Duration;
 
 use knarr_api_core::ip::Cidr;
+use knarr_kube_proxy_core::ConntrackSizing;
 use serde::Serialize;
 
 /// The kernel version that added `mount_setattr`.
@@ -90,6 +91,21 @@ pub fn clock(now: Duration, state_written: Option<Duration>) -> Finding {
     Finding::of("clock", result, remedy).warning()
 }
 
+/// Warns of a small conntrack table that a node could not raise. `fixed_limit` is the value of a
+/// read-only `nf_conntrack_max`.
+pub fn conntrack(fixed_limit: Option<u64>) -> Finding {
+    let sizing = ConntrackSizing::DEFAULT;
+    let result = match fixed_limit.filter(|entries| sizing.is_too_small(*entries)) {
+        Some(entries) => Err(format!("the table has {entries} entries, and cannot be raised here")),
+        None => Ok(()),
+    };
+    let remedy = format!(
+        "a full table drops connections: set net.netfilter.nf_conntrack_max={} on the host",
+        sizing.min
+    );
+    Finding::of("conntrack", result, &remedy).warning()
+}
+
 /// Fails with the first route, with its link, that overlaps `ranges`. The links of this instance
 /// and of CNI providers are exempt.
 pub fn route_overlaps(
@@ -123,6 +139,15 @@ mod tests {
         }
         for release in ["5.4.0-216-generic", "4.18.0", ""] {
             assert_eq!(kernel(release).severity, Severity::Warning, "{release}");
+        }
+    }
+
+    #[test]
+    fn fixed_conntrack_limit_below_the_minimum_of_kube_proxy_is_a_warning() {
+        assert_eq!(conntrack(Some(131_071)).severity, Severity::Warning);
+        // The kernel takes 0 for no limit.
+        for limit in [Some(131_072), Some(0), None] {
+            assert_eq!(conntrack(limit).severity, Severity::Ok, "{limit:?}");
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use knarr_api_core::ip::Cidr;
 pub use knarr_check_core::host::{Finding, Severity};
-use knarr_check_core::host::{clock, kernel, route_overlaps};
+use knarr_check_core::host::{clock, conntrack, kernel, route_overlaps};
 use knarr_mount::UserNamespace;
 use knarr_net::{HostFirewall, Network, Scratch};
 use knarr_os::paths::NodePaths;
@@ -161,6 +161,15 @@ pub fn bridge_netfilter() -> Finding {
     let remedy =
         "load it on the host if Pods are to use a CNI plugin with a bridge, such as flannel";
     Finding::of("bridge", result, remedy).warning()
+}
+
+/// Warns of a small conntrack table, unless a node could raise it.
+pub fn conntrack_table() -> Finding {
+    let file = "/proc/sys/net/netfilter/nf_conntrack_max";
+    let is_fixed = std::fs::File::options().write(true).open(file).is_err();
+    // The file is missing until the module is loaded.
+    let limit = std::fs::read_to_string(file).ok().and_then(|text| text.trim().parse().ok());
+    conntrack(limit.filter(|_| is_fixed))
 }
 
 /// Checks mount propagation. A private `/` usually means that no systemd has made the mounts

@@ -29,8 +29,11 @@ pub(crate) fn last_seen(event: Event<'_>) -> Option<Timestamp> {
 
 /// The Events about an object, newest first.
 pub(crate) fn about<'a>(object: &Object<'_>, cluster: &'a Snapshot) -> Vec<Event<'a>> {
-    let uid =
-        encoded(&format!("involvedObject.uid={}", object.metadata().uid().unwrap_or_default()));
+    about_uid(object, object.metadata().uid().unwrap_or_default(), cluster)
+}
+
+fn about_uid<'a>(object: &Object<'_>, uid: &str, cluster: &'a Snapshot) -> Vec<Event<'a>> {
+    let uid = encoded(&format!("involvedObject.uid={uid}"));
     let namespace = match object.namespace() {
         "" => "default",
         namespace => namespace,
@@ -59,7 +62,17 @@ pub(crate) fn newest<'a>(
 
 /// The newest Warning Event of each reason in the last hour.
 pub(crate) fn warnings(object: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
-    warnings_where(object, cluster, |_| true)
+    warnings_where(about(object, cluster), cluster, |_| true)
+}
+
+/// As [`warnings`], for these reasons of a node's own components. They give its name as the UID.
+pub(crate) fn node_warnings(
+    node: &Object<'_>,
+    reasons: &[&str],
+    cluster: &Snapshot,
+) -> Vec<Finding> {
+    let events = about_uid(node, node.name(), cluster);
+    warnings_where(events, cluster, |it| reasons.contains(&it.reason()))
 }
 
 /// As [`warnings`], without the reasons in `except`, and without those from before the last edit of
@@ -71,16 +84,16 @@ pub(crate) fn current_warnings(
 ) -> Vec<Finding> {
     let edited = object.edited();
     let is_current = |it: Event<'_>| last_seen(it) >= edited && !except.contains(&it.reason());
-    warnings_where(object, cluster, is_current)
+    warnings_where(about(object, cluster), cluster, is_current)
 }
 
 fn warnings_where(
-    object: &Object<'_>,
+    events: Vec<Event<'_>>,
     cluster: &Snapshot,
     is_wanted: impl Fn(Event<'_>) -> bool,
 ) -> Vec<Finding> {
     let mut seen_reasons = BTreeSet::new();
-    let events = about(object, cluster).into_iter().filter(|&event| {
+    let events = events.into_iter().filter(|&event| {
         event.type_() == "Warning"
             && cluster.is_recent(last_seen(event), RECENT_MINUTES)
             && is_wanted(event)

@@ -249,6 +249,7 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
         let mut suspicions = traffic::of_workload(&object, cluster);
         suspicions.extend(closed_ports);
         suspicions.extend(unserved::check(&target.resource, &object, cluster));
+        suspicions.extend(node::host_faults(&target.resource, &object, cluster));
         suspicions.extend(edits::repeated(target, &object, cluster));
 
         diagnosis = match diagnosis {

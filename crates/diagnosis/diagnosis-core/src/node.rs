@@ -13,7 +13,7 @@ use crate::references::alternatives;
 use crate::snapshot::Unknown;
 use crate::{
     Answer, Code, FACTS, Finding, NODES, Object, Snapshot, announcers, conditions, disruption,
-    labels, node_paths, quantities,
+    events, labels, node_paths, quantities,
 };
 
 pub(crate) const RUNTIME_CLASSES: Resource = Resource::new("node.k8s.io/v1", "runtimeclasses");
@@ -21,6 +21,16 @@ const NODE_METRICS: Resource = Resource::new("metrics.k8s.io/v1beta1", "nodes");
 const SATURATED_PERCENT: i64 = 90;
 /// Words in the condition types of node-problem-detector. Other agents add informational types.
 const FAULTS: [&str; 4] = ["Corrupt", "Deadlock", "Frequent", "Readonly"];
+/// The reasons of Events about the faults of a host that no condition shows.
+const HOST_FAULTS: [&str; 7] = [
+    "BridgeNetfilterUnavailable",
+    "ConntrackTableSmall",
+    "HostFirewallBlocksPods",
+    "HostNetworkRestoreFailed",
+    "HostNetworkSetupFailed",
+    "PathProbeFailed",
+    "ShutdownDelayLimited",
+];
 
 /// The Node of a server, where the gateway runs; or else any Node.
 pub(crate) fn server(cluster: &Snapshot) -> Result<Object<'_>, Unknown> {
@@ -87,6 +97,15 @@ pub(crate) fn explain(node: &Object<'_>, cluster: &Snapshot) -> Option<Finding> 
         .because(cordon(node, cluster))
         .because(load)
         .if_caused()
+}
+
+/// The faults that a node has recently reported about its host. They are suspicions, because an
+/// Event outlasts its cause.
+pub(crate) fn host_faults(resource: &str, node: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    if resource != NODES.plural {
+        return Vec::new();
+    }
+    events::node_warnings(node, &HOST_FAULTS, cluster).into_iter().map(Finding::suspicion).collect()
 }
 
 /// A cordon, and the Pods that keep the node from being drained.

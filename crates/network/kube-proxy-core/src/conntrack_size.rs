@@ -30,6 +30,11 @@ impl ConntrackSizing {
     /// Upstream's defaults.
     pub const DEFAULT: Self = Self { max_per_core: 32_768, min: 131_072 };
 
+    /// Whether a table with this limit deserves a warning, if it cannot be raised.
+    pub fn is_too_small(self, entries: u64) -> bool {
+        (1..u64::from(self.min)).contains(&entries)
+    }
+
     /// The size for a machine. Unlike upstream's, it is never below the current one.
     pub fn raise(self, current: ConntrackSize, cpus: u64) -> ConntrackSize {
         if self.max_per_core == 0 || current.entries == 0 {

@@ -26,7 +26,7 @@ pub(crate) fn raise(sizing: ConntrackSizing) {
 
     match write_size(current, wanted) {
         Ok(()) => info!(entries = wanted.entries, "raised the size of the conntrack table"),
-        Err(error) if current.entries < u64::from(sizing.min) => {
+        Err(error) if sizing.is_too_small(current.entries) => {
             let message = format!(
                 "failed to raise the conntrack table from {} entries: {error}; a full table drops \
                  connections, so set net.netfilter.nf_conntrack_max={} on the host",

@@ -77,7 +77,11 @@ async fn follow(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> zbus::Result<(
 
     let seconds: u64 = node.config.shutdown_grace_periods.iter().map(|period| period.seconds).sum();
     if let Err(error) = raise_inhibit_delay(&bus, &logind, seconds).await {
-        warn!(seconds, %error, "failed to raise logind's InhibitDelayMaxSec to the grace period");
+        let message = format!(
+            "failed to raise logind's InhibitDelayMaxSec to the grace period of {seconds}s: {error}"
+        );
+        warn!("{message}");
+        node_status::node_event(node, true, "ShutdownDelayLimited", &message);
     }
 
     let mut signals = logind.receive_prepare_for_shutdown().await?;
