@@ -455,6 +455,8 @@ fn restart_keeps_the_namespace_and_the_flags_and_warns_of_unapplied_labels() {
         assert!(!first.err.contains("--node-labels"), "{first}");
         first.success();
         machine.kubectl("config set-context --current --namespace shop");
+        let cluster = machine.kubectl("config view --minify -o jsonpath={.clusters[0].name}");
+        machine.kubectl(&format!("config set-cluster {cluster} --tls-server-name kubernetes"));
         machine.knarr("down @data @root").success();
 
         let second = up("--node-labels disk=ssd,rack=7");
@@ -464,7 +466,9 @@ fn restart_keeps_the_namespace_and_the_flags_and_warns_of_unapplied_labels() {
         assert_eq!(machine.value("node/node-1", ".status.capacity.pods"), "50");
         let log = fs::metadata(machine.path("root/var/log/knarr.log")).unwrap();
         assert_eq!(std::os::unix::fs::MetadataExt::mode(&log) & 0o777, 0o600);
-        assert!(machine.kubectl("config view --minify").contains("namespace: shop"));
+        let settings = machine.kubectl("config view --minify");
+        assert!(settings.contains("namespace: shop"), "{settings}");
+        assert!(settings.contains("tls-server-name: kubernetes"), "{settings}");
         machine.knarr("down @data @root").success();
     });
 }

@@ -192,6 +192,30 @@ fn claim_binds_to_a_statically_provisioned_volume() {
     });
 }
 
+/// Upstream's controller binds all of them.
+#[test]
+fn waiting_claims_all_bind_to_volumes_that_come_later() {
+    alone(|machine| {
+        let _server = machine.server();
+        let create = |kind: &str, size: &str| {
+            let object = |number| {
+                format!(
+                    "---\napiVersion: v1\nkind: {kind}\nmetadata: {{name: n{number}}}\n\
+                     spec: {{storageClassName: by-hand, accessModes: [ReadWriteOnce], {size}}}\n"
+                )
+            };
+            machine.kubectl_with("create -f -", &(0..100).map(object).collect::<String>());
+        };
+
+        create("PersistentVolumeClaim", "resources: {requests: {storage: 1Mi}}");
+        create("PersistentVolume", "capacity: {storage: 1Mi}, hostPath: {path: /unused}");
+
+        eventually(PATIENCE, "all claims are bound", || {
+            machine.kubectl("get pvc").matches("Bound").count() == 100
+        });
+    });
+}
+
 /// A statically provisioned volume, its claim, and a Pod that uses it.
 fn by_hand(volume: &str, mode: &str, uses: &str) -> String {
     let terms =
