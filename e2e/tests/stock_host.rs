@@ -28,6 +28,35 @@ const REGISTRY: &str = "version: 0.1
 storage: {filesystem: {rootdirectory: registry}}
 http: {addr: '10.0.2.2:5000', tls: {certificate: tls.crt, key: tls.key}}";
 
+/// The kernel's default for 1 GiB of memory.
+const SHRINK_CONNTRACK: &str = "modprobe nf_conntrack
+sysctl net.netfilter.nf_conntrack_buckets=7680 net.netfilter.nf_conntrack_max=7680";
+const CONNTRACK_SIZE: &str = "cat /proc/sys/net/netfilter/nf_conntrack_{max,buckets}";
+
+/// Installs the drop-in of `unattended-upgrades`, and sets a longer grace period for the next boot.
+const CONFIGURE_SHUTDOWN: &str = "
+dir=/usr/lib/systemd/logind.conf.d
+mkdir -p $dir
+printf '[Login]\\nInhibitDelayMaxSec=30\\n' >$dir/unattended-upgrades-logind-maxdelay.conf
+systemctl reload systemd-logind
+echo KNARR_SHUTDOWN_GRACE_PERIOD=900s >>/etc/default/knarr
+sync $dir/* $dir $dir/.. /etc/default/knarr /etc/default";
+const LOGIND_LIMIT: &str = "busctl get-property org.freedesktop.login1 /org/freedesktop/login1 \
+    org.freedesktop.login1.Manager InhibitDelayMaxUSec";
+
+/// A Pod that says when it has outlasted the 30 seconds of `unattended-upgrades`, and does not end.
+const SLOW_POD: &str = r#"apiVersion: v1
+kind: Pod
+metadata: {name: slow}
+spec:
+  terminationGracePeriodSeconds: 900
+  containers:
+  - name: main
+    image: registry.example:5000/busybox:1
+    command: [sh, -c]
+    args: ["trap 'sleep 35; echo late' TERM; echo up; while :; do sleep 999 & wait; done"]
+"#;
+
 /// The guest, and the router and registry of its network.
 pub(crate) struct Host<'a> {
     machine: &'a Machine,
@@ -125,6 +154,23 @@ impl<'a> Host<'a> {
         assert_eq!(answer.success(), "denied\n", "{when}");
     }
 
+    /// Starts a shutdown, which logind must still delay after the limit of `unattended-upgrades`.
+    fn assert_delays_a_shutdown(&mut self) {
+        eventually(PATIENCE, "the kubelet holds its lock", || {
+            self.run("systemd-inhibit --list --no-pager").contains("kubelet")
+        });
+        assert_eq!(self.run(LOGIND_LIMIT), "t 900000000\n");
+
+        let machine = self.machine;
+        let has_logged = |word: &str| machine.try_kubectl("logs slow").out.contains(word);
+        machine.apply(SLOW_POD);
+        eventually(PATIENCE, "the Pod handles SIGTERM", || has_logged("up"));
+
+        self.run("systemctl poweroff");
+        eventually(PATIENCE, "the Pod has had 35 seconds", || has_logged("late"));
+        assert_ne!(self.run("systemctl show --value -p SystemState"), "stopping\n");
+    }
+
     fn restart_counts(&self) -> String {
         self.machine.value("pods", "..restartCount")
     }
@@ -153,8 +199,11 @@ fn workload_survives_a_reboot_and_a_power_cut() {
         // Preconditions: NSS modules of another glibc, and Docker's firewall.
         assert!(host.run("grep ^hosts: /etc/nsswitch.conf").contains("resolve"));
         assert!(host.run("systemctl start docker; iptables -S").contains("-P FORWARD DROP"));
+        host.run(SHRINK_CONNTRACK);
         host.install();
         host.assert_serves("after the installation");
+        // kube-proxy's minimum, and a quarter of it.
+        eventually(PATIENCE, "a larger table", || host.run(CONNTRACK_SIZE) == "131072\n32768\n");
         host.exec("client", "echo kept >/data/file; sync /data/file /data").success();
         assert_eq!(host.run("systemctl show knarr --value -p NRestarts"), "0\n");
         let journal = host.run("journalctl -u knarr -p info..info -o cat");
@@ -165,10 +214,15 @@ fn workload_survives_a_reboot_and_a_power_cut() {
         host.assert_serves("after a reboot");
         assert_eq!(host.exec("client", "cat /data/stop").success(), "preStop\nTERM\n");
 
+        host.run(CONFIGURE_SHUTDOWN);
+        assert_eq!(host.run(LOGIND_LIMIT), "t 30000000\n");
+
         machine.kubectl("create configmap acknowledged");
         host.guest.power_cycle();
         host.assert_serves("after a power cut");
         machine.kubectl("get configmap acknowledged");
         assert_eq!(host.exec("client", "cat /data/file").success(), "kept\n");
+
+        host.assert_delays_a_shutdown();
     });
 }
