@@ -1,16 +1,15 @@
 //! Runs the gate or test groups with nextest, for `scripts/test`. CONTRIBUTING.md has the rules.
 
-mod crate_graph;
-mod due;
+mod changed;
 mod junit;
 mod table;
 
+use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate_graph::CrateGraph;
 use junit::Case;
 use table::Table;
 pub(crate) use table::check;
@@ -22,10 +21,15 @@ const TESTS_FAILED: i32 = 100;
 /// If this variable is `1`, a test that passes only on its rerun fails the run.
 const FAIL_ON_FLAKY: &str = "FAIL_ON_FLAKY";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+/// What became of a changed group.
+#[derive(Debug, PartialEq)]
+enum Outcome {
     Passed,
-    Flaky,
+    Failed(String),
+    /// Its listed time exceeded the time that was left.
+    NotStarted,
+    /// The deadline stopped it, so it has no result.
+    CutOff,
 }
 
 struct Suite<'a> {
@@ -34,9 +38,11 @@ struct Suite<'a> {
     /// The program and the first arguments that run tests.
     runner: &'a [&'a str],
     fails_on_flaky: bool,
+    /// When tests and setup scripts are stopped.
+    deadline: Option<Instant>,
 }
 
-/// Runs the chore: `[GROUP… | --full | --all | --due MINUTES | NEXTEST ARGUMENTS]`.
+/// Runs the chore: `[GROUP… | --full | --all | --changed SECONDS | NEXTEST ARGUMENTS]`.
 pub fn run(args: &[String]) -> Result<(), String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask lies in the root");
     let suite = Suite {
@@ -44,16 +50,19 @@ pub fn run(args: &[String]) -> Result<(), String> {
         table: Table::load(root)?,
         runner: &["cargo", "nextest", "run", "--workspace"],
         fails_on_flaky: std::env::var(FAIL_ON_FLAKY).is_ok_and(|value| value == "1"),
+        deadline: None,
     };
     let groups: Vec<&str> = suite.table.groups.keys().map(String::as_str).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
 
     let (result, selected) = match args[..] {
-        [] => (suite.run("default", &suite.table.gate_filter()).map(drop), Vec::new()),
+        [] => (suite.run("default", &suite.table.gate_filter()), Vec::new()),
         ["--full"] => (suite.run_groups("default", "all()", &groups), groups.clone()),
         ["--all"] => (suite.run_groups("all", "all()", &groups), groups.clone()),
-        ["--due", minutes] => {
-            return suite.run_due(minutes.parse().map_err(|_| "--due needs a number of minutes")?);
+        ["--changed", seconds] => {
+            let seconds = seconds.parse().map_err(|_| "--changed needs a number of seconds")?;
+            let deadline = Some(Instant::now() + Duration::from_secs(seconds));
+            return Suite { deadline, ..suite }.run_changed();
         }
         _ if args.iter().all(|arg| groups.contains(arg)) => {
             (suite.run_groups("default", &suite.table.filter(&args), &args), args.clone())
@@ -78,38 +87,53 @@ fn print_left_out<'a>(groups: impl Iterator<Item = &'a str>) {
 }
 
 impl Suite<'_> {
-    /// Runs the due groups and one more, each if it is expected to end within `minutes`.
-    fn run_due(&self, minutes: f64) -> Result<(), String> {
-        let began = Instant::now();
-        let mut ran = Vec::new();
-        let mut skipped = Vec::new();
-        let mut errors = Vec::new();
+    /// Runs the changed groups until the deadline, and lists what became of every group.
+    fn run_changed(&self) -> Result<(), String> {
+        let selected = changed::groups(&self.table, &changed::files(self.root)?);
+        println!("changed groups, in order: {}", selected.join(" "));
 
-        for (name, reason) in due::select(self.root, &self.table)? {
-            if began.elapsed().as_secs_f64() / 60.0 + self.table.groups[name].minutes > minutes {
-                skipped.push(name);
-                continue;
-            }
+        let outcomes = Vec::from_iter(selected.iter().map(|name| (*name, self.run_group(name))));
 
-            println!("running the group {name}: {reason}");
-            let filter =
-                format!("{} & not {}", self.table.filter(&[name]), self.table.gate_filter());
-            errors.extend(self.run_groups("default", &filter, &[name]).err());
-            ran.push(name);
+        let groups = self.table.groups.keys().map(String::as_str);
+        print_left_out(groups.filter(|name| !selected.contains(name)));
+        report(&outcomes)
+    }
+
+    /// Runs those tests of a group that are not in the gate, if there is time.
+    fn run_group(&self, name: &str) -> Outcome {
+        if self.time_left().is_some_and(|left| left <= self.table.groups[name].duration()) {
+            return Outcome::NotStarted;
         }
 
-        if !skipped.is_empty() {
-            println!("groups that were due but did not fit into the time: {}", skipped.join(" "));
+        println!("running the group {name}");
+        let filter = format!("{} & not {}", self.table.filter(&[name]), self.table.gate_filter());
+        match self.run_groups("default", &filter, &[name]) {
+            Ok(()) => Outcome::Passed,
+            Err(_) if self.time_left() == Some(Duration::ZERO) => Outcome::CutOff,
+            Err(error) => Outcome::Failed(error),
         }
-        print_left_out(self.table.groups.keys().map(String::as_str).filter(|it| !ran.contains(it)));
-        errors.is_empty().then_some(()).ok_or(errors.join("; "))
+    }
+
+    fn time_left(&self) -> Option<Duration> {
+        self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))
+    }
+
+    /// A command that gets SIGTERM at the deadline, and SIGKILL 30 s later.
+    fn command(&self, program: impl AsRef<OsStr>, timeout_flags: &[&str]) -> Command {
+        let Some(left) = self.time_left() else { return Command::new(program) };
+
+        // Rounded up: 0 would mean no limit, and an earlier stop would count as a failure.
+        let seconds = (left.as_secs() + 1).to_string();
+        let mut command = Command::new("timeout");
+        command.arg("--kill-after=30").args(timeout_flags).arg(seconds).arg(program);
+        command
     }
 
     fn set_up(&self, groups: &[&str]) -> Result<(), String> {
         for script in groups.iter().filter_map(|name| self.table.groups[*name].setup.as_ref()) {
             let mut words = script.split(' ');
             let program = self.root.join(words.next().unwrap_or_default());
-            let status = Command::new(program).args(words).status();
+            let status = self.command(program, &[]).args(words).status();
             if !status.is_ok_and(|status| status.success()) {
                 return Err(format!("{script} failed"));
             }
@@ -117,30 +141,17 @@ impl Suite<'_> {
         Ok(())
     }
 
-    /// Runs tests, and records that `groups` have passed. A flaky group stays due.
     fn run_groups(&self, profile: &str, filter: &str, groups: &[&str]) -> Result<(), String> {
-        let table = &self.table.groups;
         self.set_up(groups)?;
-
-        // Compute the digests before the run, since files may be edited during it.
-        let graph = CrateGraph::load(self.root)?;
-        let digests: Vec<_> = groups
-            .iter()
-            .map(|name| due::Inputs::new(self.root, &graph, &table[*name]).digests())
-            .collect();
-
-        if self.run(profile, filter)? == Verdict::Passed {
-            groups.iter().zip(digests).for_each(|(name, digest)| due::record(name, digest));
-        }
-        Ok(())
+        self.run(profile, filter)
     }
 
     /// Runs tests, and reruns the failed ones once if all of them may be rerun.
-    fn run(&self, profile: &str, filter: &str) -> Result<Verdict, String> {
+    fn run(&self, profile: &str, filter: &str) -> Result<(), String> {
         let (code, cases) = self.run_once(profile, filter)?;
         print!("{}", junit::module_times(&cases));
         if code == Some(0) {
-            return Ok(Verdict::Passed);
+            return Ok(());
         }
 
         let failed: Vec<&Case> = cases.iter().filter(|case| case.failure.is_some()).collect();
@@ -168,7 +179,7 @@ impl Suite<'_> {
         if self.fails_on_flaky {
             return Err(format!("tests passed only when run again: {}", names.join(", ")));
         }
-        Ok(Verdict::Flaky)
+        Ok(())
     }
 
     /// Returns the exit code and the tests that ran.
@@ -182,10 +193,29 @@ impl Suite<'_> {
 
     /// Returns the exit code.
     fn nextest(&self, args: &[&str]) -> Result<Option<i32>, String> {
-        let mut cargo = Command::new(self.runner[0]);
+        // nextest stops its tests itself, and Ctrl-C must still reach it.
+        let mut cargo = self.command(self.runner[0], &["--foreground"]);
         cargo.current_dir(self.root).args(&self.runner[1..]).args(args);
         Ok(cargo.status().map_err(|error| format!("failed to run cargo: {error}"))?.code())
     }
+}
+
+/// Prints the outcomes. Only a group that failed is an error.
+fn report(outcomes: &[(&str, Outcome)]) -> Result<(), String> {
+    let mut errors = Vec::new();
+    for (name, outcome) in outcomes {
+        let text = match outcome {
+            Outcome::Passed => "passed",
+            Outcome::NotStarted => "LEFT OUT: it changed, but does not fit into the time",
+            Outcome::CutOff => "LEFT OUT: it changed, but was stopped at the time limit",
+            Outcome::Failed(error) => {
+                errors.push(error.as_str());
+                "FAILED"
+            }
+        };
+        println!("group {name}: {text}");
+    }
+    errors.is_empty().then_some(()).ok_or(errors.join("; "))
 }
 
 fn may_rerun(table: &Table, failed: &[&Case]) -> bool {
@@ -205,21 +235,72 @@ mod tests {
             >"target/nextest/$2/junit.xml"
         [ "$2" = rerun ] || exit 100"#;
 
-    fn run_flaky_test(fails_on_flaky: bool) -> Result<Verdict, String> {
+    fn run_flaky_test(fails_on_flaky: bool) -> Result<(), String> {
         let root = tempfile::tempdir().unwrap();
         let suite = Suite {
             root: root.path(),
             table: toml::from_str("no-rerun = []\n[gate]\n[groups]").unwrap(),
             runner: &["sh", "-c", FLAKY_RUNNER, table::END_TO_END],
             fails_on_flaky,
+            deadline: None,
         };
         suite.run("default", "all()")
     }
 
     #[test]
     fn test_that_passes_its_rerun_fails_the_run_only_on_request() {
-        assert_eq!(run_flaky_test(false), Ok(Verdict::Flaky));
+        assert_eq!(run_flaky_test(false), Ok(()));
         assert_eq!(run_flaky_test(true), Err("tests passed only when run again: deploy::a".into()));
+    }
+
+    /// Stands in for nextest: the group's module, which is first in the filter, says what happens.
+    const GROUP_RUNNER: &str = r#"
+        mkdir -p "target/nextest/$2"
+        : >"target/nextest/$2/junit.xml"
+        case ${4%% & not *} in
+        *hangs*) exec sleep 600 ;;
+        *fails*) exit 100 ;;
+        esac"#;
+    const GROUPS: &str = "
+        no-rerun = []
+        gate = {}
+        groups.passes = { minutes = 1, paths = [], modules = ['passes'] }
+        groups.fails = { minutes = 1, paths = [], modules = ['fails'] }
+        groups.long = { minutes = 17, paths = [], modules = ['passes'] }
+        groups.hangs = { minutes = 0, paths = [], modules = ['hangs'] }
+        groups.setup-hangs = { minutes = 0, paths = [], setup = '/bin/sleep 600' }";
+
+    fn run_group_within(seconds: u64, name: &str) -> Outcome {
+        let root = tempfile::tempdir().unwrap();
+        let suite = Suite {
+            root: root.path(),
+            table: toml::from_str(GROUPS).unwrap(),
+            runner: &["sh", "-c", GROUP_RUNNER, "nextest"],
+            fails_on_flaky: false,
+            deadline: Some(Instant::now() + Duration::from_secs(seconds)),
+        };
+        suite.run_group(name)
+    }
+
+    #[test]
+    fn group_starts_only_if_its_listed_time_is_left() {
+        assert_eq!(run_group_within(600, "passes"), Outcome::Passed);
+        assert_eq!(run_group_within(600, "long"), Outcome::NotStarted);
+        assert_eq!(run_group_within(0, "passes"), Outcome::NotStarted);
+    }
+
+    #[test]
+    fn group_that_exceeds_the_deadline_is_cut_off() {
+        assert_eq!(run_group_within(3, "hangs"), Outcome::CutOff);
+        assert_eq!(run_group_within(3, "setup-hangs"), Outcome::CutOff);
+    }
+
+    #[test]
+    fn only_a_failed_group_fails_the_run() {
+        assert_eq!(report(&[("a", Outcome::CutOff), ("b", Outcome::NotStarted)]), Ok(()));
+
+        let failed = run_group_within(600, "fails");
+        assert!(report(&[("a", failed), ("b", Outcome::CutOff)]).is_err());
     }
 
     #[test]

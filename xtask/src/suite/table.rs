@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use serde::Deserialize;
 
@@ -22,7 +23,7 @@ pub(super) struct Table {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Group {
-    pub(super) minutes: f64,
+    minutes: f64,
     paths: Vec<String>,
     #[serde(default)]
     modules: Vec<String>,
@@ -31,10 +32,15 @@ pub(super) struct Group {
 }
 
 impl Group {
-    /// The files and directories whose change makes the group due, its own tests included.
-    pub(super) fn paths(&self) -> Vec<String> {
-        let test_paths = |module| [format!("e2e/tests/{module}.rs"), format!("e2e/tests/{module}")];
-        self.modules.iter().flat_map(test_paths).chain(self.paths.iter().cloned()).collect()
+    pub(super) fn duration(&self) -> Duration {
+        Duration::from_secs_f64(self.minutes * 60.0)
+    }
+
+    /// Whether a change of `file` selects the group: it is in its paths or its modules.
+    pub(super) fn covers(&self, file: &Path) -> bool {
+        let module = file.strip_prefix("e2e/tests").ok().map(|test| test.with_extension(""));
+        self.paths.iter().any(|path| file.starts_with(path))
+            || module.is_some_and(|module| self.modules.iter().any(|it| module.starts_with(it)))
     }
 }
 
