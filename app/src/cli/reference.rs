@@ -1,7 +1,6 @@
 //! Generates `docs/reference/cli.md` from the clap definitions and checks that it is current.
 //! With `KNARR_BLESS=1` the test writes the file instead.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
@@ -72,9 +71,61 @@ fn row(arg: &Arg, path: &str) -> String {
     format!("| {} | {} |\n", cells.join(" | "), description(arg))
 }
 
-/// Renders a command and its subcommands. `seen` maps each flag's row to the command that first had
-/// it, so that a shared flag is described once.
-fn render(command: &Command, path: &str, seen: &mut BTreeMap<String, String>, out: &mut String) {
+/// A flag, and the commands in which it has this row.
+struct Flag {
+    row: String,
+    /// Its section under "Shared flags": its first help heading, or else its name.
+    section: String,
+    commands: Vec<String>,
+}
+
+/// A command and its visible subcommands, each with its path, such as `knarr store log`.
+fn commands(command: &Command, path: String) -> Vec<(String, &Command)> {
+    let mut all = vec![(path.clone(), command)];
+    for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
+        all.extend(commands(inner, format!("{path} {}", inner.get_name())));
+    }
+    all
+}
+
+fn visible_args(command: &Command) -> impl Iterator<Item = &Arg> {
+    command.get_arguments().filter(|arg| !arg.is_hide_set())
+}
+
+/// The flags that have the same row in several commands. Positional arguments are never shared.
+fn shared_flags(commands: &[(String, &Command)]) -> Vec<Flag> {
+    let mut flags: Vec<Flag> = Vec::new();
+    for (path, command) in commands {
+        for arg in visible_args(command) {
+            let Some(long) = arg.get_long() else { continue };
+            let row = row(arg, path);
+            if let Some(flag) = flags.iter_mut().find(|flag| flag.row == row) {
+                flag.commands.push(path.clone());
+                continue;
+            }
+
+            let section = arg.get_help_heading().map_or(format!("`--{long}`"), str::to_owned);
+            flags.push(Flag { row, section, commands: vec![path.clone()] });
+        }
+    }
+
+    flags.retain(|flag| flag.commands.len() > 1);
+    flags
+}
+
+/// Renders every command with its own flags, and then the shared flags.
+fn render(root: &Command, out: &mut String) {
+    let commands = commands(root, root.get_name().to_owned());
+    let shared = shared_flags(&commands);
+
+    for (path, command) in &commands {
+        render_summary(command, path, out);
+        render_own_flags(command, path, &shared, out);
+    }
+    render_shared_flags(&shared, out);
+}
+
+fn render_summary(command: &Command, path: &str, out: &mut String) {
     let about = command.get_long_about().or(command.get_about()).map(ToString::to_string);
     let about = escape(&about.unwrap_or_default());
     *out += &format!("\n## {path}\n\n{}.\n", about.trim_end_matches('.'));
@@ -89,45 +140,50 @@ fn render(command: &Command, path: &str, seen: &mut BTreeMap<String, String>, ou
         let lines = examples.iter().map(|it| format!("# {}\n{}\n", it.purpose, it.line));
         *out += &format!("\n```sh\n{}```\n", lines.collect::<String>());
     }
+}
 
-    render_flags(command, path, seen, out);
+/// Renders a table of the command's own flags for each help heading, and links to its shared ones.
+fn render_own_flags(command: &Command, path: &str, shared: &[Flag], out: &mut String) {
+    let mut own = Vec::new();
+    let mut links = Vec::new();
+    for arg in visible_args(command) {
+        let row = row(arg, path);
+        let Some(Flag { section, .. }) = shared.iter().find(|flag| flag.row == row) else {
+            own.push((arg.get_help_heading(), row));
+            continue;
+        };
 
-    for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
-        render(inner, &format!("{path} {}", inner.get_name()), seen, out);
+        let anchor = section.to_lowercase().replace(' ', "-").replace('`', "");
+        let link = format!("[{section}](#{anchor})");
+        if !links.contains(&link) {
+            links.push(link);
+        }
+    }
+
+    for (heading, rows) in group_in_order(own) {
+        // Not a Markdown heading, which would take the anchor of the shared section.
+        if let Some(heading) = heading {
+            *out += &format!("\n**{heading}**\n");
+        }
+        *out += &format!("\n{TABLE_HEAD}{}", rows.concat());
+    }
+    if !links.is_empty() {
+        *out += &format!("\nShared flags: {}.\n", links.join(", "));
     }
 }
 
-/// Renders the flags under each help heading: a table of the new ones, and links for the others.
-fn render_flags(
-    command: &Command,
-    path: &str,
-    seen: &mut BTreeMap<String, String>,
-    out: &mut String,
-) {
-    let args = command.get_arguments().filter(|arg| !arg.is_hide_set());
+/// Renders each section with one table for each set of commands. Single flags come last.
+fn render_shared_flags(shared: &[Flag], out: &mut String) {
+    let mut sections = group_in_order(shared.iter().map(|flag| (flag.section.as_str(), flag)));
+    sections.sort_by_key(|(section, _)| section.starts_with('`').then_some(*section));
 
-    for (heading, args) in group_in_order(args.map(|arg| (arg.get_help_heading(), arg))) {
-        let mut rows = String::new();
-        let mut shared = Vec::new();
-        for arg in args {
-            let row = row(arg, path);
-            if let (Some(first), Some(long)) = (seen.get(&row), arg.get_long()) {
-                shared.push((first.clone(), format!("`--{long}`")));
-            } else {
-                rows += &row;
-                seen.insert(row, path.to_owned());
-            }
-        }
-
-        if let Some(heading) = heading {
-            *out += &format!("\n### {heading}\n");
-        }
-        if !rows.is_empty() {
-            *out += &format!("\n{TABLE_HEAD}{rows}");
-        }
-        for (first, flags) in group_in_order(shared) {
-            let anchor = first.replace(' ', "-");
-            *out += &format!("\nAs for [`{first}`](#{anchor}): {}.\n", flags.join(", "));
+    *out += "\n## Shared flags\n";
+    for (section, flags) in sections {
+        *out += &format!("\n### {section}\n");
+        let rows = flags.iter().map(|flag| (&flag.commands, flag.row.as_str()));
+        for (commands, rows) in group_in_order(rows) {
+            let commands = Vec::from_iter(commands.iter().map(|path| code(path))).join(", ");
+            *out += &format!("\nFor {commands}:\n\n{TABLE_HEAD}{}", rows.concat());
         }
     }
 }
@@ -156,12 +212,12 @@ fn reference() -> String {
          `knarr etcd` follows etcd instead: it reads `ETCD_` variables, or the file given by \
          `--config-file`.\n\n\
          Former names still work as flags, keys and variables: {renamed}.\n\n\
-         The flags of `knarr` itself apply to every subcommand. A flag that several commands \
-         share is described at the first of them.\n"
+         The flags of `knarr` itself apply to every subcommand. Each command lists its own \
+         flags, and links to the [shared flags](#shared-flags) that it takes.\n"
     );
 
     // Not built, so that global flags are listed once and `help` not at all.
-    render(&Cli::command(), "knarr", &mut BTreeMap::new(), &mut out);
+    render(&Cli::command(), &mut out);
     out
 }
 
@@ -179,7 +235,7 @@ fn cli_reference_is_up_to_date() {
 }
 
 #[test]
-fn shared_flag_is_described_once_and_named_at_each_command() {
+fn own_flags_are_described_in_place_and_shared_flags_once() {
     let command = |name, port_help| {
         let name_flag = Arg::new("name").long("name").help("Name of the cluster");
         Command::new(name).arg(name_flag).arg(Arg::new("port").long("port").help(port_help))
@@ -187,10 +243,15 @@ fn shared_flag_is_described_once_and_named_at_each_command() {
     let root = Command::new("tool").subcommands([command("a", "Listen"), command("b", "Connect")]);
 
     let mut page = String::new();
-    render(&root, "tool", &mut BTreeMap::new(), &mut page);
+    render(&root, &mut page);
 
+    let (own, shared) = page.split_once("## Shared flags").unwrap();
+    for help in ["Listen", "Connect"] {
+        let end = format!("| {help}. |\n\nShared flags: [`--name`](#--name).\n");
+        assert!(own.contains(&end), "{page}");
+    }
+    assert!(shared.contains("### `--name`\n\nFor `tool a`, `tool b`:"), "{page}");
     assert_eq!(page.matches("Name of the cluster").count(), 1, "{page}");
-    assert!(page.ends_with("| Connect. |\n\nAs for [`tool a`](#tool-a): `--name`.\n"), "{page}");
 }
 
 #[test]
