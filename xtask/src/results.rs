@@ -13,7 +13,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::placeholders;
 
-const PAGES: [&str; 3] = ["README.md", "docs/reference/benchmarks.md", "docs/reference/scale.md"];
+const PAGES: [&str; 5] = [
+    "README.md",
+    "docs/reference/benchmarks.md",
+    "docs/reference/benchmarks-control-plane.md",
+    "docs/reference/benchmarks-network.md",
+    "docs/reference/scale.md",
+];
+/// The README's table. It names no sources: it repeats figures from the pages that do.
+const HEADLINES: &str = "headlines";
 const FIGURES: &str = "xtask/src/results/figures.json";
 /// Its header describes the format.
 const TABLES: &str = "xtask/src/results/tables.txt";
@@ -122,14 +130,18 @@ fn render_tables(layouts: &str, runs: &Runs) -> Result<BTreeMap<String, String>,
     for section in layouts.split("\n== ").skip(1) {
         let (name, layout) = section.split_once('\n').unwrap_or((section, ""));
         match render_table(layout.trim(), runs) {
-            Ok(table) => drop(tables.insert(name.to_owned(), table)),
+            Ok((rows, sources)) => {
+                let table = if name == HEADLINES { rows } else { format!("{rows}\n\n{sources}") };
+                tables.insert(name.to_owned(), table);
+            }
             Err(error) => errors.push(format!("table {name}: {error}")),
         }
     }
     if errors.is_empty() { Ok(tables) } else { Err(errors.join("\n")) }
 }
 
-fn render_table(layout: &str, runs: &Runs) -> Result<String, String> {
+/// Returns the rows, and the lines that name their builds and machines.
+fn render_table(layout: &str, runs: &Runs) -> Result<(String, String), String> {
     let mut text = String::new();
     let mut sources = Vec::<(&str, &str)>::new();
     let layout = format!("\n{layout}");
@@ -143,7 +155,7 @@ fn render_table(layout: &str, runs: &Runs) -> Result<String, String> {
         text += "\n";
         sources.push((arguments, &run.source));
     }
-    Ok(format!("{text}\n{}", source_lines(&sources).join("\n")))
+    Ok((text.trim_end().to_owned(), source_lines(&sources).join("\n")))
 }
 
 /// One line per source of a table's runs. If they differ, an imported one names its benchmark.
@@ -198,11 +210,10 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let runs = json!({"start": {"source": "A source.", "figures": {"ready": ready_ms}}});
         let readme = format!("Before\n{START}start -->\nold\n{END}\nAfter\n");
-        let files = [(PAGES[1], ""), (PAGES[2], ""), (TABLES, LAYOUT)];
+        let figures = runs.to_string();
+        let files = [(PAGES[0], &*readme), (FIGURES, &*figures), (TABLES, LAYOUT)];
 
-        for (file, text) in
-            [(PAGES[0], &*readme), (FIGURES, &runs.to_string())].iter().chain(&files)
-        {
+        for (file, text) in PAGES.map(|page| (page, "")).into_iter().chain(files) {
             let path = root.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
@@ -244,8 +255,15 @@ mod tests {
         const NEW: &str = "Measured with a release build of 2.";
         let table = |second| render_table("@ a\n| a |\n@ b\n| b |", &runs(second)).unwrap();
 
-        assert_eq!(table(NEW), format!("| a |\n| b |\n\n{NEW}"));
-        assert_eq!(table("B is old."), format!("| a |\n| b |\n\n`a`: {NEW}\nB is old."));
+        assert_eq!(table(NEW), ("| a |\n| b |".into(), NEW.into()));
+        assert_eq!(table("B is old.").1, format!("`a`: {NEW}\nB is old."));
+    }
+
+    #[test]
+    fn headlines_name_no_source() {
+        let runs = committed_runs(repository(334.0).path()).unwrap();
+        let tables = render_tables(&LAYOUT.replace("== start", "== headlines"), &runs).unwrap();
+        assert_eq!(tables[HEADLINES], "| 0.33 s | 3,340 |");
     }
 
     #[test]
