@@ -334,7 +334,10 @@ fn responses_count_under_the_ingress_whose_backend_answered() {
     }
 
     let page = knarr_metrics::recorded(knarr_metrics::gateway::ALL);
-    for series in [r#"name="new",code="5xx"} 1"#, r#"name="stable",code="2xx"} 1"#] {
+    for series in [
+        r#"name="new",backend="a/new:80",code="5xx"} 1"#,
+        r#"name="stable",backend="a/stable:80",code="2xx"} 1"#,
+    ] {
         assert!(page.contains(series), "{page}");
     }
 }
