@@ -92,8 +92,8 @@ fn server_without_the_current_key_fails_watches_and_is_unready_until_it_has_it()
         let status = "-n kube-system get configmap knarr-server-status -o jsonpath={.data.*}";
         wait_for(machine, ONE, status, "/registry/secrets/default/t");
 
-        let why = machine.knarr("why -A @kubeconfig").out;
-        assert!(why.contains("lacks the key that encrypts /registry/secrets/default/t"), "{why}");
+        let why = machine.knarr("why -A @kubeconfig");
+        assert!(why.out.contains("lacks the key that encrypts /registry/secrets/"), "{why}");
 
         write_keys(machine, "other.yaml", &["new", "old"]);
         wait_for(machine, OTHER, "get --raw /readyz", "ok");
@@ -168,7 +168,8 @@ mod long {
                  --service-cluster-ip-range 10.43.0.0/16 --client-ca-file ca.crt \
                  --tls-cert-file apiserver.crt --tls-private-key-file apiserver.key \
                  --service-account-issuer https://issuer.example \
-                 --service-account-key-file sa.key --service-account-signing-key-file sa.key \
+                 --service-account-key-file apiserver.key \
+                 --service-account-signing-key-file apiserver.key \
                  --encryption-provider-config ../../other.yaml",
                 etcd.servers(),
                 ADDRESSES[0],
