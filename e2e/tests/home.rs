@@ -460,15 +460,16 @@ fn restart_keeps_the_namespace_and_the_flags_and_warns_of_unapplied_labels() {
         machine.knarr("down @data @root").success();
 
         let second = up("--node-labels disk=ssd,rack=7");
+        let settings = machine.kubectl("config view --minify");
+        assert!(settings.contains("tls-server-name: kubernetes"), "{settings}");
+        assert!(settings.contains("namespace: shop"), "{settings}");
+
         assert!(second.err.contains("remembered flags --max-pods=50"), "{second}");
         assert!(second.err.contains("already registered") && second.err.contains(" rack=7`"));
         second.success();
         assert_eq!(machine.value("node/node-1", ".status.capacity.pods"), "50");
         let log = fs::metadata(machine.path("root/var/log/knarr.log")).unwrap();
         assert_eq!(std::os::unix::fs::MetadataExt::mode(&log) & 0o777, 0o600);
-        let settings = machine.kubectl("config view --minify");
-        assert!(settings.contains("namespace: shop"), "{settings}");
-        assert!(settings.contains("tls-server-name: kubernetes"), "{settings}");
         machine.knarr("down @data @root").success();
     });
 }
