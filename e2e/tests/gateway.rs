@@ -3,8 +3,8 @@
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread;
 
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
@@ -506,6 +506,42 @@ fn tcp_route_forwards_a_backends_reset() {
         let ending = client.read(&mut [0]).map_err(|error| error.kind());
         assert_eq!(ending, Err(ErrorKind::ConnectionReset));
     });
+}
+
+#[test]
+fn request_is_not_repeated_after_part_of_its_response() {
+    alone(|machine| {
+        let _server = machine.server();
+        let listener = publish_host_port(machine, "web", "");
+        let (report, cut_requests) = mpsc::channel();
+        thread::spawn(move || {
+            for stream in listener.incoming().map(Result::unwrap) {
+                let report = report.clone();
+                thread::spawn(move || cut_some_responses(&stream, &report));
+            }
+        });
+
+        // The first request leaves an idle connection to the backend, which the second one reuses.
+        eventually(PATIENCE, "the cut response", || {
+            curl("-H Host:web.example 127.0.0.1/whole 127.0.0.1/cut").err.contains("502")
+        });
+        assert_eq!(cut_requests.try_iter().count(), 1);
+    });
+}
+
+/// Answers the requests of a connection. It reports one for `/cut`, and ends in its status line.
+fn cut_some_responses(mut stream: &TcpStream, report: &mpsc::Sender<()>) {
+    let mut is_cut = false;
+    for line in BufReader::new(stream).lines().map_while(Result::ok) {
+        is_cut |= line.starts_with("GET /cut");
+        if line.is_empty() && is_cut {
+            report.send(()).unwrap();
+            return stream.write_all(b"HTTP/1.1 2").unwrap();
+        }
+        if line.is_empty() {
+            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+        }
+    }
 }
 
 /// Port 8001 is an h2c backend that sends GOAWAY after 20 requests. Its `sub_filter` removes

@@ -8,13 +8,29 @@ use knarr_gateway_core::Kind;
 use socket2::SockRef;
 
 use super::requests::gateway;
-use super::{TO_ECHO, UPGRADE, route};
+use super::{Client, TO_ECHO, UPGRADE, before_a_demand, route};
 use crate::world::{Gateway, PATIENCE, read_head};
 
 fn accept(listener: &TcpListener) -> TcpStream {
     let (stream, _) = listener.accept().unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     stream
+}
+
+fn accept_upgrade(listener: &TcpListener) -> TcpStream {
+    let mut stream = accept(listener);
+    read_head(&mut stream);
+    let head = "HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+    stream.write_all(head.as_bytes()).unwrap();
+    stream
+}
+
+fn reset(stream: TcpStream) {
+    SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
+}
+
+fn ending(stream: impl Read) -> Result<String, ErrorKind> {
+    io::read_to_string(stream).map_err(|error| error.kind())
 }
 
 /// The client's socket and the endpoint's.
@@ -27,11 +43,7 @@ fn websocket(gateway: &Gateway, listener: &TcpListener) -> [TcpStream; 2] {
     let mut client = gateway.connect();
     client.write_all(UPGRADE.as_bytes()).unwrap();
 
-    let mut endpoint = accept(listener);
-    read_head(&mut endpoint);
-    let head = "HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
-    endpoint.write_all(head.as_bytes()).unwrap();
-
+    let endpoint = accept_upgrade(listener);
     assert!(read_head(&mut client).starts_with("HTTP/1.1 101"));
     [client, endpoint]
 }
@@ -59,10 +71,8 @@ fn reset_is_forwarded_as_a_reset() {
         sender.write_all(b"half").unwrap();
         receiver.read_exact(&mut [0; 4]).unwrap();
 
-        SockRef::from(&sender).set_linger(Some(Duration::ZERO)).unwrap();
-        drop(sender);
-        let ending = io::read_to_string(receiver).map_err(|error| error.kind());
-        assert_eq!(ending, Err(ErrorKind::ConnectionReset), "{case}");
+        reset(sender);
+        assert_eq!(ending(receiver), Err(ErrorKind::ConnectionReset), "{case}");
     });
 }
 
@@ -77,4 +87,33 @@ fn half_close_is_forwarded_and_the_reply_ends_normally() {
         drop(receiver);
         assert_eq!(io::read_to_string(sender).unwrap(), "reply", "{case}");
     });
+}
+
+fn secure_websocket(gateway: &Gateway) -> (Client, TcpStream) {
+    let (mut client, _) = before_a_demand(gateway);
+    client.get_ref().sock.set_read_timeout(Some(PATIENCE)).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    gateway.service("echo", &[listener.local_addr().unwrap()]);
+
+    client.get_mut().write_all(UPGRADE.as_bytes()).unwrap();
+    let endpoint = accept_upgrade(&listener);
+    assert!(read_head(&mut client).starts_with("HTTP/1.1 101"));
+    (client, endpoint)
+}
+
+#[test]
+fn tls_forwards_a_reset_and_treats_a_missing_close_notify_as_a_close() {
+    let gateway = Gateway::new();
+
+    let (client, endpoint) = secure_websocket(&gateway);
+    reset(endpoint);
+    assert_eq!(ending(client), Err(ErrorKind::ConnectionReset));
+
+    let (client, endpoint) = secure_websocket(&gateway);
+    reset(client.into_inner().sock);
+    assert_eq!(ending(endpoint), Err(ErrorKind::ConnectionReset));
+
+    let (client, endpoint) = secure_websocket(&gateway);
+    client.get_ref().sock.shutdown(Shutdown::Write).unwrap();
+    assert_eq!(ending(endpoint), Ok(String::new()));
 }
