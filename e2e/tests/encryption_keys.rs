@@ -92,6 +92,8 @@ fn server_without_the_current_key_fails_watches_and_is_unready_until_it_has_it()
         let status = "-n kube-system get configmap knarr-server-status -o jsonpath={.data.*}";
         wait_for(machine, ONE, status, "/registry/secrets/default/t");
 
+        let kubeconfig = fs::read_to_string(machine.kubeconfig()).unwrap();
+        fs::write(machine.kubeconfig(), kubeconfig.replace(ADDRESSES[0], "127.0.0.1")).unwrap();
         let why = machine.knarr("why -A @kubeconfig");
         assert!(why.out.contains("lacks the key that encrypts /registry/secrets/"), "{why}");
 
@@ -168,7 +170,7 @@ mod long {
                  --service-cluster-ip-range 10.43.0.0/16 --client-ca-file ca.crt \
                  --tls-cert-file apiserver.crt --tls-private-key-file apiserver.key \
                  --service-account-issuer https://issuer.example \
-                 --service-account-key-file apiserver.key \
+                 --service-account-key-file apiserver.crt \
                  --service-account-signing-key-file apiserver.key \
                  --encryption-provider-config ../../other.yaml",
                 etcd.servers(),
