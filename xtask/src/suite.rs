@@ -6,7 +6,7 @@ mod table;
 
 use std::ffi::OsStr;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -106,12 +106,25 @@ impl Suite<'_> {
         }
 
         println!("running the group {name}");
+        fs::remove_file(self.report("default")).ok();
         let filter = format!("{} & not {}", self.table.filter(&[name]), self.table.gate_filter());
         match self.run_groups("default", &filter, &[name]) {
             Ok(()) => Outcome::Passed,
-            Err(_) if self.time_left() == Some(Duration::ZERO) => Outcome::CutOff,
+            Err(_) if self.time_left() == Some(Duration::ZERO) && !self.has_failed_test() => {
+                Outcome::CutOff
+            }
             Err(error) => Outcome::Failed(error),
         }
+    }
+
+    /// Whether the last first run has a test that failed before it was stopped.
+    fn has_failed_test(&self) -> bool {
+        let report = fs::read_to_string(self.report("default"));
+        report.is_ok_and(|it| junit::parse(&it).iter().any(|case| case.has_failed_by_itself))
+    }
+
+    fn report(&self, profile: &str) -> PathBuf {
+        self.root.join("target/nextest").join(profile).join("junit.xml")
     }
 
     fn time_left(&self) -> Option<Duration> {
@@ -184,7 +197,7 @@ impl Suite<'_> {
 
     /// Returns the exit code and the tests that ran.
     fn run_once(&self, profile: &str, filter: &str) -> Result<(Option<i32>, Vec<Case>), String> {
-        let report = self.root.join("target/nextest").join(profile).join("junit.xml");
+        let report = self.report(profile);
         fs::remove_file(&report).ok();
         let code = self.nextest(&["--profile", profile, "--filterset", filter])?;
         let report = fs::read_to_string(&report).map_err(|_| "nextest ran no test")?;
@@ -256,9 +269,12 @@ mod tests {
     /// Stands in for nextest: the group's module, which is first in the filter, says what happens.
     const GROUP_RUNNER: &str = r#"
         mkdir -p "target/nextest/$2"
-        : >"target/nextest/$2/junit.xml"
+        file=target/nextest/$2/junit.xml
+        : >"$file"
+        report() { echo "<testcase><failure type=\"test $1\"/></testcase>" >"$file"; }
         case ${4%% & not *} in
-        *hangs*) exec sleep 600 ;;
+        *hangs*) report abort; exec sleep 600 ;;
+        *late*) report failure; exec sleep 600 ;;
         *fails*) exit 100 ;;
         esac"#;
     const GROUPS: &str = "
@@ -268,6 +284,7 @@ mod tests {
         groups.fails = { minutes = 1, paths = [], modules = ['fails'] }
         groups.long = { minutes = 17, paths = [], modules = ['passes'] }
         groups.hangs = { minutes = 0, paths = [], modules = ['hangs'] }
+        groups.late = { minutes = 0, paths = [], modules = ['late'] }
         groups.setup-hangs = { minutes = 0, paths = [], setup = '/bin/sleep 600' }";
 
     fn run_group_within(seconds: u64, name: &str) -> Outcome {
@@ -293,6 +310,7 @@ mod tests {
     fn group_that_exceeds_the_deadline_is_cut_off() {
         assert_eq!(run_group_within(3, "hangs"), Outcome::CutOff);
         assert_eq!(run_group_within(3, "setup-hangs"), Outcome::CutOff);
+        assert!(matches!(run_group_within(3, "late"), Outcome::Failed(_)));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use super::table::Table;
 /// A clone does not say which of its commits are new, so those this close to `HEAD` count.
 const RECENT_SECONDS: u64 = 6 * 3600;
 /// What knarr and the end-to-end tests are built from.
-const CODE: [&str; 6] = [".cargo", "Cargo.lock", "Cargo.toml", "app", "crates", "e2e/src"];
+const CODE: [&str; 6] = [".cargo", "Cargo.lock", "Cargo.toml", "app", "crates", "e2e"];
 
 /// The groups that `files` affect: those with the most of them first, then the shortest.
 /// Code that no group lists may affect any, so it selects all.

@@ -13,6 +13,8 @@ pub(super) struct Case {
     pub(super) seconds: f64,
     /// The output of a test that failed, was aborted or timed out.
     pub(super) failure: Option<String>,
+    /// Whether it exited with an error or timed out, and was not ended by a signal.
+    pub(super) has_failed_by_itself: bool,
 }
 
 pub(super) fn parse(report: &str) -> Vec<Case> {
@@ -25,6 +27,7 @@ pub(super) fn parse(report: &str) -> Vec<Case> {
             name: attribute("name"),
             seconds: attribute("time").parse().unwrap_or_default(),
             failure: is_failure.then(|| output("system-out") + &output("system-err")),
+            has_failed_by_itself: is_failure && !text.contains(r#" type="test abort""#),
         }
     };
     report.split("<testcase").skip(1).map(case).collect()
