@@ -7,6 +7,8 @@ use std::process::Command;
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually, eventually_some};
 use serde_json::json;
 
+use crate::encryption_keys::write_keys;
+
 const HOST: &str = "198.51.100.10";
 const FLAGS: &str = "--acme-domains example.com \
     --acme-directory https://198.51.100.10:14000/dir --acme-ca-file @api.pem";
@@ -163,6 +165,27 @@ fn certificates_are_ordered_for_owners_renewed_and_explained() {
         assert_eq!(chain(machine, "own"), "bWluZQ==");
         assert_eq!(machine.kubectl("get secrets -n tenant -o name"), "");
         assert_eq!((ca.count("accounts in memory"), ca.count("Issued certificate")), (1, 3));
+    });
+}
+
+#[test]
+fn undecryptable_secret_stops_no_other_order() {
+    alone(|machine| {
+        let _ca = Ca::start(machine, HOST);
+        write_keys(machine, "keys.yaml", &["kept"]);
+        let flags = "--encryption-provider-config @keys.yaml \
+                     --encryption-provider-config-automatic-reload";
+        let up = up(machine, flags);
+        write_keys(machine, "keys.yaml", &["lost", "kept"]);
+        up.until_output("reloaded the encryption", 1);
+        machine.kubectl("create secret generic lost");
+        write_keys(machine, "keys.yaml", &["kept"]);
+        up.until_output("reloaded the encryption", 2);
+
+        machine.apply(&ingress("default", "lost.example.com"));
+        machine.apply(&ingress("default", "web.example.com"));
+        wait_for_trusted_certificate(machine, "web.example.com", HOST);
+        wait_for_cause(machine, "ingress/lost", "unable to transform key");
     });
 }
 

@@ -129,7 +129,7 @@ fn server_without_the_current_key_leads_and_serves_only_when_no_other_does() {
 }
 
 #[test]
-fn server_is_unready_while_its_kms_is_down() {
+fn only_server_is_unhealthy_but_ready_while_its_kms_is_down() {
     alone(|machine| {
         let kms = format!(
             "{{apiVersion: v2, name: a, endpoint: 'unix://{}'}}",
@@ -144,8 +144,8 @@ fn server_is_unready_while_its_kms_is_down() {
         let server = machine.start(&format!("kube-apiserver @data @kubeconfig {flags}"));
         server.line("Ready", |line| line.starts_with("Ready"));
 
-        assert!(at(machine, ONE, "get --raw /readyz").failure().contains("kms-providers"));
-        at(machine, ONE, "get --raw /livez").success();
+        assert!(at(machine, ONE, "get --raw /healthz").failure().contains("kms-providers"));
+        at(machine, ONE, "get --raw /readyz").success();
     });
 }
 

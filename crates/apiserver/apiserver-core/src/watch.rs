@@ -237,8 +237,8 @@ impl WatchSpec {
         stored.iter().try_for_each(|kv| readable(&self.kind, kv))
     }
 
-    /// If the client allows it, takes the unreadable objects out of `stored`, and returns an initial
-    /// event for each. The selectors cannot be applied to them.
+    /// If the client allows it, takes the unreadable objects out of `stored`, and returns an
+    /// initial event for each. The selectors cannot be applied to them.
     pub fn take_placeholders(&self, stored: &mut Vec<KeyValue>) -> Vec<ObservedEvent> {
         let is_replaced =
             |kv: &mut KeyValue| self.allows_placeholders && readable(&self.kind, kv).is_err();

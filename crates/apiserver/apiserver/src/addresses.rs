@@ -3,17 +3,17 @@
 //! Each API server that shares a store keeps its address there under a lease. The Service's
 //! endpoints are the servers whose leases have not expired. A server that cannot serve stops
 //! renewing, and the others then remove it. If none can serve, the endpoints stay as they are.
-//! A server that lacks an encryption key says so in its lease, and counts only if all do.
+//! A server that cannot decrypt everything says so in its lease, and counts only if no other can.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use knarr_apiserver_core::bootstrap::api_server_endpoints;
-use knarr_json_core::{Value, json};
-use knarr_mvcc_core::{KeyRange, KeyValue, LeaseId, Op, Revision, Txn};
+use knarr_json_core::json;
+use knarr_mvcc_core::{KeyRange, LeaseId, Op, Revision, Txn};
 use knarr_store::StoreError;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -23,8 +23,9 @@ use crate::server::Server;
 
 /// Upstream's key prefix for API server addresses.
 const KEYS: &str = "/registry/masterleases/";
-/// An annotation in the value of such a key.
-const LACKS_KEY: &str = "knarr.io/lacks-encryption-key";
+/// The end of the key of a server that cannot decrypt everything. Its value has no address, so
+/// that other reconcilers skip it, whether they read keys or values.
+const IMPAIRED: &str = "/impaired";
 /// The TTL of an address in seconds, and its renewal interval.
 const LEASE_TTL_SECONDS: i64 = 15;
 const RENEW: Duration = Duration::from_secs(10);
@@ -36,14 +37,14 @@ impl Server {
         let Some(address) = self.reachable_address() else { return };
 
         let mut lease = None;
-        let mut missing_key = self.missing_key();
+        let mut is_impaired = self.is_impaired.subscribe();
         while !*drain.borrow() {
             if let Err(error) = self.announce(address, &mut lease).await {
                 warn!(%error, "failed to renew this server's endpoint lease");
             }
             tokio::select! {
                 () = sleep(RENEW) => {}
-                Ok(()) = missing_key.changed() => {}
+                Ok(()) = is_impaired.changed() => {}
                 _ = drain.wait_for(|drain| *drain) => {}
             }
         }
@@ -71,18 +72,23 @@ impl Server {
         // The leader renews a lease without this server's disk, so a renewal proves no health.
         self.store().check_health().await?;
 
-        let lacks_key = self.lacks_key();
-        let is_current = self.leases().get(&address) == Some(&lacks_key);
-        let is_renewed = match held.filter(|_| is_current) {
+        let suffix = if *self.is_impaired.borrow() { IMPAIRED } else { "" };
+        if let Some(outdated) = held.filter(|_| !self.leases(suffix).contains(&address)) {
+            // If this fails, the lease expires.
+            let _ = self.store().lease_revoke(outdated).await;
+            *held = None;
+        }
+
+        let is_renewed = match *held {
             Some(lease) => self.store().lease_keep_alive(lease).await?.is_some(),
             None => false,
         };
         if !is_renewed {
             let (lease, _) = self.store().lease_grant(LeaseId(0), LEASE_TTL_SECONDS).await?;
-            let key = Bytes::from(format!("{KEYS}{address}"));
+            let key = Bytes::from(format!("{KEYS}{address}{suffix}"));
             let mut endpoints = api_server_endpoints(self.pipeline(), &BTreeSet::from([address]));
-            if lacks_key {
-                endpoints[0]["metadata"]["annotations"] = json!({LACKS_KEY: "true"});
+            if suffix == IMPAIRED {
+                endpoints[0]["subsets"] = json!([]);
             }
             let success = vec![Op::Put { key, value: endpoints[0].to_string().into(), lease }];
             self.store().txn(Txn { success, ..Txn::default() }).await?;
@@ -102,31 +108,23 @@ impl Server {
 
     /// The addresses of the API servers that should get requests.
     fn announced(&self) -> BTreeSet<IpAddr> {
-        let mut leases = self.leases();
-        if leases.values().any(|lacks_key| !lacks_key) {
-            leases.retain(|_, lacks_key| !*lacks_key);
-        }
-        leases.into_keys().collect()
+        let able = self.leases("");
+        if able.is_empty() { self.leases(IMPAIRED) } else { able }
     }
 
-    /// False also if no server has a lease.
-    pub(crate) fn do_all_servers_lack_a_key(&self) -> bool {
-        let leases = self.leases();
-        !leases.is_empty() && leases.into_values().all(|lacks_key| lacks_key)
+    /// Whether a server with a live lease can decrypt everything.
+    pub(crate) fn has_able_server(&self) -> bool {
+        !self.leases("").is_empty()
     }
 
-    /// For each API server with a live lease, whether it lacks an encryption key.
-    fn leases(&self) -> BTreeMap<IpAddr, bool> {
-        // Upstream's servers write protobuf.
-        let lacks_key = |kv: &KeyValue| {
-            let value = serde_json::from_slice::<Value>(&kv.value);
-            value.is_ok_and(|it| it["metadata"]["annotations"][LACKS_KEY] == "true")
+    /// The addresses of the live leases whose keys have this suffix.
+    fn leases(&self, suffix: &str) -> BTreeSet<IpAddr> {
+        let address = |key: &[u8]| {
+            std::str::from_utf8(&key[KEYS.len()..]).ok()?.strip_suffix(suffix)?.parse().ok()
         };
-
         self.store().read(|keyspace, _| {
             let keys = keyspace.iter(&KeyRange::prefix(KEYS), Revision(0)).into_iter().flatten();
-            let address = |key: &[u8]| std::str::from_utf8(&key[KEYS.len()..]).ok()?.parse().ok();
-            keys.filter_map(|kv| Some((address(&kv.key)?, lacks_key(&kv)))).collect()
+            keys.filter_map(|kv| address(&kv.key)).collect()
         })
     }
 }

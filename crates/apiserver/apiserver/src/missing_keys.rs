@@ -1,7 +1,9 @@
-//! Handles a server that lacks a key with which others encrypt. It encrypts nothing. While one of
-//! the others runs, it is also out of service: it fails `/readyz` and leaves the `kubernetes`
-//! Service. Without them, an API that lacks some Secrets is better than none.
+//! Handles an impaired server: it lacks a key with which others encrypt, or its KMS plugin is down.
+//!
+//! While another server is not impaired, this one is out of service: it fails `/readyz` and leaves
+//! the `kubernetes` Service. Otherwise, an API that lacks some Secrets is better than none.
 
+use std::mem::replace;
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,7 +29,11 @@ pub(crate) async fn check(server: Weak<Server>, mut missing: MissingKeys) {
         let object = missing.advance(&stored, |kv| server.lacks_key_of(kv));
         server.set_missing_key(object.map(|key| key.escape_ascii().to_string()));
 
-        let is_out_of_service = server.lacks_key() && !server.do_all_servers_lack_a_key();
+        // The server's own lease counts as able until the first change has replaced it.
+        let is_impaired = server.lacks_key() || server.is_kms_down();
+        let has_changed =
+            server.is_impaired.send_if_modified(|was| replace(was, is_impaired) != is_impaired);
+        let is_out_of_service = is_impaired && !has_changed && server.has_able_server();
         server.is_out_of_service.store(is_out_of_service, Ordering::Relaxed);
 
         drop((stored, server));
@@ -41,9 +47,13 @@ impl Server {
         self.object_without_key.subscribe()
     }
 
-    /// Whether this server lacks a key, and should leave its clients and duties to the others.
+    /// Whether this server is impaired, and should leave its clients and duties to the others.
     pub fn is_out_of_service(&self) -> bool {
         self.is_out_of_service.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_kms_down(&self) -> bool {
+        self.encryption.as_ref().is_some_and(|it| it.is_kms_down())
     }
 
     pub(crate) fn lacks_key(&self) -> bool {

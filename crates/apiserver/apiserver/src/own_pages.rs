@@ -48,12 +48,13 @@ impl Server {
     fn health_page(&self, path: &str) -> Response {
         // As upstream. envtest starts its tests when `/healthz` succeeds.
         let needs_bootstrap = path == "healthz" || path.starts_with("readyz");
+        let is_unready = path.starts_with("readyz") && self.is_out_of_service();
         let failure = if needs_bootstrap && !self.is_ready() {
             Some("[-]poststarthook/bootstrap failed: not finished\n".to_owned())
-        } else if path.starts_with("readyz") && self.is_out_of_service() {
-            Some(format!("[-]encryption-keys failed: {MISSING_KEY}\n"))
-        } else if needs_bootstrap && self.encryption.as_ref().is_some_and(|it| it.is_kms_down()) {
+        } else if (path == "healthz" || is_unready) && self.is_kms_down() {
             Some("[-]kms-providers failed: a KMS plugin is unhealthy; see the log\n".to_owned())
+        } else if is_unready {
+            Some(format!("[-]encryption-keys failed: {MISSING_KEY}\n"))
         } else {
             None
         };

@@ -123,6 +123,8 @@ pub struct Server {
     pub(crate) is_cut_off: watch::Sender<bool>,
     /// See [`Server::missing_key`].
     pub(crate) object_without_key: watch::Sender<Option<String>>,
+    /// See [`crate::missing_keys`].
+    pub(crate) is_impaired: watch::Sender<bool>,
     pub(crate) is_out_of_service: AtomicBool,
     pub(crate) sites: Option<Page>,
     /// `/settings`. It is set when the controllers and the scheduler start in this process.
@@ -213,6 +215,7 @@ impl Server {
             ready: AtomicBool::new(false),
             is_cut_off: watch::Sender::new(false),
             object_without_key: watch::Sender::new(None),
+            is_impaired: watch::Sender::new(false),
             is_out_of_service: AtomicBool::new(false),
             sites: config.sites,
             settings: OnceLock::new(),

@@ -66,8 +66,8 @@ impl Scope {
         Self { selector, ..Self::all(Resource::new("v1", "nodes")) }
     }
 
-    /// Accepts a [placeholder](knarr_reconcile_core::is_placeholder) for each object that the server
-    /// cannot decrypt. The reflector then relists until there is none.
+    /// Accepts a [placeholder](knarr_reconcile_core::is_placeholder) for each object that the
+    /// server cannot decrypt. The reflector then relists until there is none.
     pub fn with_placeholders(self) -> Self {
         let separator = if self.selector.is_empty() { "" } else { "&" };
         Self { selector: [&self.selector, separator, ALLOW_PLACEHOLDERS].concat(), ..self }

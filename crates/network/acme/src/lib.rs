@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use knarr_acme_core::{Certificate, Delay, Demand, Need, OrderLog, certificates};
-use knarr_api_core::ObjectKey;
+use knarr_api_core::{ObjectKey, Reason};
 use knarr_client::{Client, ClientError};
 use knarr_http_client::BoxError;
 use knarr_informer::now;
@@ -103,7 +103,16 @@ impl Issuer {
         let mut due = Vec::new();
         let mut pause = WHILE_READY;
         for wanted in certificates {
-            let need = self.need(wanted).await?;
+            // One Secret that cannot be decrypted must not stop the renewal of the others.
+            let need = match self.need(wanted).await {
+                Err(error) if error.is(Reason::InternalError) => {
+                    let problem = State::Problem(format!("Secret {}: {error}", wanted.secret.name));
+                    states.extend(wanted.requesters.keys().map(|it| (it, problem.clone())));
+                    pause = pause.min(AFTER_PROBLEM);
+                    continue;
+                }
+                need => need?,
+            };
             let (state, delay) = self.state(wanted, need, &log);
 
             let is_locked = delay == Some(Delay::Locked);

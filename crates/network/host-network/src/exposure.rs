@@ -84,8 +84,7 @@ pub async fn run(
 ) -> Result<(), ExposureError> {
     let mut table = Table::open(&config.instance, TableKind::Exposure)?.owned();
     let kernel = table.watch()?;
-    let is_serving =
-        table.exists()? || Table::open(&config.instance, TableKind::Services)?.exists()?;
+    let is_serving = has_published_ports(&config.instance)?;
     let kept = KeptPorts::load(&config.kept_ports_file)
         .map_err(|error| ExposureError::KeptPorts(config.kept_ports_file.clone(), error))?;
 
@@ -137,6 +136,16 @@ pub async fn run(
         let result = state.commit();
         state.record(result);
     }
+}
+
+/// Whether an earlier process may have published ports since the machine started.
+fn has_published_ports(instance: &str) -> Result<bool, NetfilterError> {
+    for kind in [TableKind::Exposure, TableKind::Services, TableKind::HostPorts] {
+        if Table::open(instance, kind)?.exists()? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 struct State {

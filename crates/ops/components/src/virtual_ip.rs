@@ -108,12 +108,13 @@ async fn report(server: Arc<Server>, reports: watch::Sender<ApiState>) {
         let send_and_pause = async {
             let health = tokio::time::timeout(REPORT_INTERVAL, store.check_health());
             let state = match is_leader {
-                _ if server.is_out_of_service() => ApiState::OutOfService,
                 true => ApiState::Leader,
                 false if matches!(health.await, Ok(Ok(()))) => ApiState::Follower,
                 false => ApiState::Down,
             };
-            reports.send_replace(state);
+            // Without a quorum, the other servers' leases say nothing about them.
+            let yields = state != ApiState::Down && server.is_out_of_service();
+            reports.send_replace(if yields { ApiState::OutOfService } else { state });
             tokio::time::sleep(REPORT_INTERVAL).await;
         };
 
