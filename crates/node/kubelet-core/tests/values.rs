@@ -31,6 +31,9 @@ fn sources() -> Sources {
     sources.config_maps.insert("map".to_owned(), map);
     sources.secrets.insert("secret".to_owned(), json!({"data": {"k": "c2VzYW1l"}}));
     sources.tokens.insert((String::new(), 3600), "TOKEN".to_owned());
+    for need in [Need::Secret, Need::ConfigMap] {
+        sources.unknown.insert(need("unreadable".to_owned()), "no key".to_owned());
+    }
     sources
 }
 
@@ -92,6 +95,19 @@ fn env_key_refs_resolve_and_missing_keys_are_named() {
     ] {
         let source = json!({kind: {"name": name, "key": key, "optional": optional}});
         assert_eq!(env_from(source), expected, "{kind} {name} {key}");
+    }
+}
+
+#[test]
+fn unreadable_object_fails_the_environment_also_if_it_is_optional() {
+    for optional in [false, true] {
+        let reference = json!({"name": "unreadable", "key": "k", "optional": optional});
+        for kind in ["configMapKeyRef", "secretKeyRef"] {
+            assert_eq!(env_from(json!({kind: reference})), "error: no key", "{kind}");
+        }
+        for kind in ["configMapRef", "secretRef"] {
+            assert_eq!(env_of(json!({"envFrom": [{kind: reference}]})), "error: no key", "{kind}");
+        }
     }
 }
 

@@ -15,6 +15,7 @@ use crate::error::SpecError;
 use crate::pod::expansion::Budget;
 use crate::pod::used_volumes;
 use crate::storage::env_file::{self, EnvFiles};
+use crate::storage::sources::Need;
 pub use crate::storage::sources::Sources;
 
 /// What `execve` counts for a variable besides its name and value: a pointer, `=` and NUL.
@@ -41,6 +42,7 @@ pub struct DownwardContext {
 ///
 /// # Errors
 /// When something it refers to is not there (upstream's text), or its references are too large.
+/// An optional object may be missing, but not unreadable.
 pub fn environment(
     pod: &Pod,
     container: &Container,
@@ -95,16 +97,16 @@ fn resolve_env_from(
     let mut envs: Vec<(String, String)> = Vec::new();
     for from in container.env_from.iter().flatten() {
         let prefix = from.prefix.clone().unwrap_or_default();
-        let (found, name, optional, kind) = match (&from.config_map_ref, &from.secret_ref) {
+        let (need, name, optional, kind) = match (&from.config_map_ref, &from.secret_ref) {
             (Some(map), _) => {
-                (sources.config_maps.get(&map.name), &map.name, map.optional, "configmap")
+                (Need::ConfigMap(map.name.clone()), &map.name, map.optional, "configmap")
             }
             (_, Some(secret)) => {
-                (sources.secrets.get(&secret.name), &secret.name, secret.optional, "secret")
+                (Need::Secret(secret.name.clone()), &secret.name, secret.optional, "secret")
             }
             _ => continue,
         };
-        let Some(object) = found else {
+        let Some(object) = sources.object(&need)? else {
             if optional.unwrap_or(false) {
                 continue;
             }
@@ -152,7 +154,7 @@ fn resolve_value_from(
     if let Some(selector) = &source.config_map_key_ref {
         let name = &selector.name;
         let key = &selector.key;
-        let map = sources.config_maps.get(name);
+        let map = sources.object(&Need::ConfigMap(name.clone()))?;
 
         // `binaryData` is not used for variables.
         return match map.and_then(|map| map["data"][key].as_str()) {
@@ -166,12 +168,11 @@ fn resolve_value_from(
     let Some(selector) = &source.secret_key_ref else { return Ok(None) };
     let name = &selector.name;
     let key = &selector.key;
+    let secret = sources.object(&Need::Secret(name.clone()))?;
     match sources.secret(name, key) {
         Some(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         None if selector.optional == Some(true) => Ok(None),
-        None if !sources.secrets.contains_key(name) => {
-            Err(format!("secret {name:?} not found").into())
-        }
+        None if secret.is_none() => Err(format!("secret {name:?} not found").into()),
         None => Err(format!("couldn't find key {key} in Secret {namespace}/{name}").into()),
     }
 }
