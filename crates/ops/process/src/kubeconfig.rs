@@ -414,10 +414,14 @@ fn is_json(file: &Path, text: &str) -> bool {
 fn merged(mut old: Value, admin_config: &Value) -> Option<Value> {
     let tree = old.as_object_mut()?;
     let admin_context = &admin_config["current-context"];
-    let mut contexts = tree.get("contexts").and_then(Value::as_array).into_iter().flatten();
-    let is_known = contexts.any(|context| context["name"] == *admin_context);
+    let has_entry = |list: &str| {
+        let mut entries = tree.get(list).and_then(Value::as_array).into_iter().flatten();
+        entries.any(|entry| entry["name"] == admin_config[list][0]["name"])
+    };
+    // The user may have renamed the context.
+    let is_known = has_entry("contexts") || has_entry("clusters");
     let selected_context = tree.get("current-context").and_then(Value::as_str).unwrap_or_default();
-    // Only a new context replaces the user's choice.
+    // Only a new cluster replaces the user's choice.
     let switches_context = !is_known || selected_context.is_empty();
 
     for list in NAMED {
@@ -504,6 +508,15 @@ mod tests {
         assert_eq!(tree["clusters"][1]["cluster"]["server"], "two");
         assert_eq!(tree["clusters"].as_array().map(Vec::len), Some(2));
         assert_eq!(tree["current-context"], "prod", "a start changes nothing that was chosen");
+
+        let mut renamed = tree;
+        renamed["contexts"][0]["name"] = "mine".into();
+        renamed["current-context"] = "mine".into();
+        fs::write(&file, renamed.to_string()).expect("written");
+        merge(&file, &knarr_kubeconfig_for("two")).expect("merged");
+        let text = fs::read_to_string(&file).expect("read");
+        let tree: Value = serde_saphyr::from_str(&text).expect("YAML");
+        assert_eq!(tree["current-context"], "mine");
     }
 
     #[test]
