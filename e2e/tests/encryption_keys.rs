@@ -102,6 +102,12 @@ fn server_without_the_current_key_fails_watches_and_is_unready_until_it_has_it()
         assert_eq!(watch(machine, OTHER, &format!("{resumed}&{BY_NAME}"))["type"], "MODIFIED");
         wait_for(machine, ONE, ENDPOINTS, &ADDRESSES.join(" "));
         wait_for(machine, ONE, status, "");
+
+        // No new write is needed to notice an outdated file.
+        write_keys(machine, "other.yaml", &["old"]);
+        wait_for(machine, ONE, status, "/registry/secrets/default/t");
+        wait_for(machine, ONE, ENDPOINTS, ADDRESSES[0]);
+        assert!(at(machine, OTHER, "create secret generic outdated").failure().contains("lacks"));
     });
 }
 

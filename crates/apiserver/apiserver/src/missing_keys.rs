@@ -8,9 +8,10 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use knarr_apiserver_core::MissingKeys;
+use bytes::Bytes;
+use knarr_apiserver_core::{MissingKeys, Snapshot};
 use knarr_encryption_core::MARK;
-use knarr_mvcc_core::{KeyValue, Op, Txn};
+use knarr_mvcc_core::{KeyRange, KeyValue, Op, Txn};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -24,20 +25,51 @@ pub(crate) const MISSING_KEY: &str = "other servers encrypt with a key that this
 
 /// Keeps [`Server::missing_key`] up to date until the server is dropped.
 pub(crate) async fn check(server: Weak<Server>, mut missing: MissingKeys) {
+    let mut older = OlderObject::default();
     while let Some(server) = server.upgrade() {
         let stored = snapshot(server.store(), None, server.store().durable());
-        let object = missing.advance(&stored, |kv| server.lacks_key_of(kv));
-        server.set_missing_key(object.map(|key| key.escape_ascii().to_string()));
+        let newer = missing.advance(&stored, |kv| server.lacks_key_of(kv));
+        let older = older.find(&server, &stored);
 
         // The server's own lease counts as able until the first change has replaced it.
-        let is_impaired = server.lacks_key() || server.is_kms_down();
+        let is_impaired = newer.or(older).is_some() || server.is_kms_down();
         let has_changed =
             server.is_impaired.send_if_modified(|was| replace(was, is_impaired) != is_impaired);
         let is_out_of_service = is_impaired && !has_changed && server.has_able_server();
         server.is_out_of_service.store(is_out_of_service, Ordering::Relaxed);
 
+        // All servers may have lost the key of an older object, and must go on encrypting then.
+        let object = newer.or(older.filter(|_| is_out_of_service));
+        server.set_missing_key(object.map(|key| key.escape_ascii().to_string()));
+
         drop((stored, server));
         tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Finds an object without a key that [`MissingKeys`] does not count: it was written before this
+/// server started, or was readable until the configuration changed.
+#[derive(Default)]
+struct OlderObject {
+    /// The hash of the configuration at the last search.
+    searched_with: Option<String>,
+    key: Option<Bytes>,
+}
+
+impl OlderObject {
+    fn find(&mut self, server: &Server, stored: &Snapshot) -> Option<&Bytes> {
+        let configuration = Some(server.encryption.as_ref()?.config_hash());
+        let lacks_key = |kv: &KeyValue| server.lacks_key_of(kv);
+        let is_repaired = |key: &Bytes| {
+            !stored.first(&KeyRange::single(key.clone())).as_ref().is_some_and(lacks_key)
+        };
+
+        if configuration != self.searched_with || self.key.as_ref().is_some_and(is_repaired) {
+            let objects = stored.all(&KeyRange::prefix("/registry/"));
+            self.key = objects.into_iter().find(lacks_key).map(|kv| kv.key);
+            self.searched_with = configuration;
+        }
+        self.key.as_ref()
     }
 }
 
