@@ -155,6 +155,98 @@ fn only_server_is_unhealthy_but_ready_while_its_kms_is_down() {
     });
 }
 
+/// Each command fails with all of these words, and leaves the file as it is.
+#[track_caller]
+fn assert_encryption_commands_refuse(machine: &Machine, file: &str, words: &[&str]) {
+    let read = || fs::read(machine.path(file)).unwrap();
+    let before = read();
+
+    for command in ["status", "rotate", "rewrite", "prune --yes"] {
+        let args = format!("encryption {command} @data --encryption-provider-config @{file}");
+        let error = machine.knarr(&args).failure();
+        assert!(words.iter().all(|it| error.contains(it)), "{command}: {error}");
+        assert!(!error.contains("copy"), "{command}: {error}");
+    }
+    assert_eq!(read(), before);
+}
+
+/// Starts a server with these keys, which it does not reload.
+fn serve(machine: &Machine, keys: &[&str], flags: &[&str]) -> Running {
+    write_keys(machine, "keys.yaml", keys);
+    let args = "server @data @kubeconfig --bind-address 127.0.0.1 \
+                --encryption-provider-config @keys.yaml";
+    let server = Running::start("server", machine.command(args).args(flags));
+    server.line("Ready", |line| line.starts_with("Ready"));
+    server
+}
+
+/// Stores the Secret `t`, and no other, with the key `new`. Returns a server that has that key.
+fn store_one_secret_with_a_new_key(machine: &Machine) -> Running {
+    serve(machine, &["old"], &[]).end(Signal::TERM);
+    let server = serve(machine, &["new", "old"], &[]);
+    machine.wait("namespace/default", "create");
+    machine.kubectl("create secret generic t --from-literal k=v");
+    server
+}
+
+#[test]
+fn undecryptable_object_fails_why_and_the_encryption_commands() {
+    alone(|machine| {
+        let mut server = store_one_secret_with_a_new_key(machine);
+        let status = "encryption status @data --encryption-provider-config @keys.yaml";
+        machine.knarr(status).success();
+
+        write_keys(machine, "keys.yaml", &["old"]);
+        assert_encryption_commands_refuse(machine, "keys.yaml", &["is outdated", "the key new"]);
+
+        server.end(Signal::TERM);
+        let _server = serve(machine, &["old"], &[]);
+        let words = ["/registry/secrets/default/t", "no ready server has the key new", "manual"];
+        assert_encryption_commands_refuse(machine, "keys.yaml", &words);
+        let why = machine.knarr("why -A --fail-on problem @kubeconfig");
+        assert!(why.out.contains("(ObjectUndecryptable)"), "{why}");
+        why.failure();
+
+        let force = "ignoreStoreReadErrorWithClusterBreakingPotential=true";
+        machine.kubectl(&format!("delete --raw /api/v1/namespaces/default/secrets/t?{force}"));
+        machine.knarr(status).success();
+    });
+}
+
+#[test]
+fn backup_without_the_key_of_an_object_is_incomplete() {
+    alone(|machine| {
+        store_one_secret_with_a_new_key(machine).end(Signal::TERM);
+        let schedule = ["--backup-schedule=@every 2s", "--backup-retention=1"];
+        let mut server = serve(machine, &["new", "old"], &schedule);
+        server.until_output("made a scheduled backup", 1);
+        machine.knarr("backup @complete.knarr @data").success();
+        server.end(Signal::TERM);
+
+        let server = serve(machine, &["old"], &schedule);
+        let lack = "lacks the encryption key new, so objects cannot be decrypted (1)";
+        for command in ["backup @a.knarr @data", "restore --check @a.knarr"] {
+            let error = machine.knarr(command).failure();
+            assert!(error.contains(lack), "{command}: {error}");
+        }
+        machine.knarr("backup --allow-incomplete @b.knarr @data").success();
+        machine.knarr("restore --check --allow-incomplete @b.knarr").success();
+
+        // By the second, the retention has been applied after the first.
+        server.until_output("made an incomplete scheduled backup", 2);
+        let metrics = machine.kubectl("get --raw /metrics");
+        assert!(metrics.contains("knarr_backup_last_warnings{reason=\"undecryptable\"} 1\n"));
+        eventually(PATIENCE, "`why` names the key", || {
+            machine.knarr("why -A @kubeconfig").out.contains(lack)
+        });
+        let mut scheduled = fs::read_dir(machine.path("data/backups")).unwrap();
+        assert!(scheduled.any(|file| {
+            let check = format!("restore --check {}", file.unwrap().path().display());
+            machine.knarr(&check).out.contains("is intact")
+        }));
+    });
+}
+
 mod long {
     use std::process::Command;
 
@@ -162,6 +254,28 @@ mod long {
     use crate::kubeadm::cluster::upstream;
 
     const UPSTREAM: u16 = 6445;
+
+    #[test]
+    fn outdated_file_of_a_local_server_is_not_to_be_copied() {
+        alone(|machine| {
+            let up = machine.start(&format!("{} --servers 3 --secrets-encryption", knarr_e2e::UP));
+            up.line("Ready", |line| line.starts_with("Ready"));
+            let file = "data/pki/encryption.json";
+            let old = fs::read(machine.path(file)).unwrap();
+            crate::rotation::step(machine, "encryption rotate @data").success();
+
+            fs::write(machine.path(file), old).unwrap();
+            eventually(PATIENCE, "the first server has loaded the old file", || {
+                machine
+                    .knarr("encryption status @data")
+                    .to_string()
+                    .contains(".102:6443 has loaded")
+            });
+            assert_encryption_commands_refuse(machine, file, &["is outdated"]);
+            let error = machine.knarr("backup @a.knarr @data").failure();
+            assert!(error.contains("lacks the encryption key key-"), "{error}");
+        });
+    }
 
     /// Without its watch cache, which sends no event at all, and then retries its list for ever.
     #[test]

@@ -2,6 +2,7 @@
 //! volumes of its nodes, in one file. It reads only durable state, so the server may be running.
 
 mod destination;
+pub(super) mod keys;
 mod sources;
 
 use std::collections::BTreeMap;
@@ -59,7 +60,7 @@ pub(crate) struct BackupFlags {
     /// Back up only this machine's local volumes, as on a node without a control plane.
     #[arg(long, conflicts_with = "history")]
     volumes_only: bool,
-    /// Exit with 0 even if volumes are missing or may be torn.
+    /// Exit with 0 even if volumes are missing or may be torn, or an encryption key is missing.
     #[arg(long)]
     allow_incomplete: bool,
     /// Begin even if the backup would not fit its disk without compression.
@@ -283,6 +284,7 @@ fn add_control_plane(
         }
     }
     version_skew::files(data)?.iter().try_for_each(|file| add_named(writer, file, warnings))?;
+    warnings.add_missing_keys(&keys::missing_from_backup(data, past)?);
 
     if !flags.history {
         return Ok(());

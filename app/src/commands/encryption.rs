@@ -1,7 +1,10 @@
 //! `knarr encryption`: rotates the keys of encryption at rest.
 //!
 //! A key encrypts only after every running server has loaded it, and is removed only after every
-//! object has been rewritten without it.
+//! object has been rewritten without it. No command starts with a file that cannot decrypt every
+//! object: it would ask to copy that file over the servers' newer keys.
+
+mod undecryptable;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -86,17 +89,29 @@ pub(crate) async fn run(flags: EncryptionFlags) -> Result<(), Fatal> {
                     names.join(", ")
                 );
             }
+            keys.refuse_undecryptable("status").await?;
             keys.wait_for_servers(Duration::ZERO, "status").await?;
             println!("All ready servers have loaded this configuration.");
             keys.warn_of_absent().await
         }
-        EncryptionCommand::Rotate(keys) => keys.open()?.rotate().await,
-        EncryptionCommand::Rewrite(keys) => keys.open()?.rewrite("rewrite").await,
-        EncryptionCommand::Prune { keys, confirm } => keys.open()?.prune(confirm).await,
+        EncryptionCommand::Rotate(keys) => keys.open_to_change("rotate").await?.rotate().await,
+        EncryptionCommand::Rewrite(keys) => {
+            keys.open_to_change("rewrite").await?.rewrite("rewrite").await
+        }
+        EncryptionCommand::Prune { keys, confirm } => {
+            keys.open_to_change("prune").await?.prune(confirm).await
+        }
     }
 }
 
 impl KeyFlags {
+    async fn open_to_change(self, command: &str) -> Result<Keys, Fatal> {
+        let keys = self.open()?;
+        let checked = keys.refuse_undecryptable(command).await;
+        checked.map_err(|why| Fatal(format!("nothing was changed: {why}")))?;
+        Ok(keys)
+    }
+
     fn open(self) -> Result<Keys, Fatal> {
         let cluster = self.cluster.connect()?;
         let file = self.encryption_provider_config.unwrap_or(own_encryption_file(&cluster.data));
@@ -150,15 +165,19 @@ impl Keys {
             let file = self.file.display();
             println!("warning: member {member} is down or behind: make sure that it has {file}");
         }
-        for server in self.servers_without_key().await? {
-            let file = self.file.display();
-            println!("warning: server {server} lacks a key and is not ready: copy {file} to it");
+        for (server, _) in self.servers_without_key().await? {
+            println!(
+                "warning: server {server} lacks a key and is not ready: make sure that it has the \
+                 keys of {}, and restart it unless it reloads them",
+                self.file.display()
+            );
         }
         Ok(())
     }
 
     /// The servers that [`Self::wait_for_servers`] misses, because they have left the Service.
-    async fn servers_without_key(&self) -> Result<Vec<String>, Fatal> {
+    /// Each comes with the storage key of an object that it cannot decrypt.
+    async fn servers_without_key(&self) -> Result<Vec<(String, String)>, Fatal> {
         let path = format!("/api/v1/namespaces/{NAMESPACE}/configmaps/{NAME}");
         let status = match discovery::get(&self.cluster.client, &path).await {
             Err(error) if error.is(Reason::NotFound) => return Ok(Vec::new()),
@@ -166,7 +185,10 @@ impl Keys {
         };
 
         let entries = status["data"].as_object().into_iter().flatten();
-        Ok(entries.filter_map(|(key, _)| Some(key.strip_prefix(MISSING_KEY)?.to_owned())).collect())
+        let servers = entries.filter_map(|(key, object)| {
+            Some((key.strip_prefix(MISSING_KEY)?.to_owned(), object.as_str()?.to_owned()))
+        });
+        Ok(servers.collect())
     }
 
     /// Refuses to proceed while a member is down, as it may still encrypt with an old key.
@@ -255,14 +277,10 @@ impl Keys {
     async fn wait_for_servers(&self, timeout: Duration, command: &str) -> Result<(), Fatal> {
         let Cluster { client, config, .. } = &self.cluster;
         let deadline = Instant::now() + timeout;
-        let hash = config_hash(&self.text);
 
         for server in discovery::servers(client, &config.server).await? {
-            let client = Client::connect(&Kubeconfig { server: server.clone(), ..config.clone() })?;
-            let metrics = || client.send(Method::Get, "/metrics", "text/plain", Default::default());
-            let failed = |error| Fatal(format!("failed to ask {server} for its keys: {error}"));
-
-            while !String::from_utf8_lossy(&metrics().await.map_err(failed)?).contains(&hash) {
+            let client = self.connect(&server)?;
+            while !self.is_loaded_by(&server, &client).await? {
                 if Instant::now() >= deadline {
                     return Err(Fatal(format!(
                         "{server} has not loaded {}: copy the file to every server, restart those \
@@ -276,19 +294,42 @@ impl Keys {
         Ok(())
     }
 
+    fn connect(&self, server: &str) -> Result<Client, Fatal> {
+        let config = Kubeconfig { server: server.to_owned(), ..self.cluster.config.clone() };
+        Ok(Client::connect(&config)?)
+    }
+
+    async fn is_loaded_by(&self, server: &str, client: &Client) -> Result<bool, Fatal> {
+        let metrics = client.send(Method::Get, "/metrics", "text/plain", Default::default()).await;
+        let failed = |error| Fatal(format!("failed to ask {server} for its keys: {error}"));
+        Ok(String::from_utf8_lossy(&metrics.map_err(failed)?).contains(&config_hash(&self.text)))
+    }
+
     async fn rewrite(&self, command: &str) -> Result<(), Fatal> {
         self.wait_for_servers(RELOAD_TIMEOUT, command).await?;
-        let client = &self.cluster.client;
-        let config = Configuration::read(&self.tree);
-        let config = config.map_err(Fatal)?;
+        let config = Configuration::read(&self.tree).map_err(Fatal)?;
 
+        // Any failure ends the command: `prune` would delete the key of a skipped object.
+        for resource in self.stored_resources(command).await? {
+            if is_encrypted(&config, &resource) {
+                let count = rewrite(&self.cluster.client, &resource).await.map_err(|error| {
+                    Fatal(format!("{error}; fix that, and run `knarr encryption {command}`"))
+                })?;
+                println!("{}: {count} objects use the current key", resource.plural);
+            }
+        }
+        Ok(())
+    }
+
+    /// One version of each resource whose objects are in this cluster's store.
+    async fn stored_resources(&self, command: &str) -> Result<Vec<Served>, Fatal> {
+        let client = &self.cluster.client;
         let groups = discovery::get(client, "/apis").await?;
         let versions = items(&groups, "/groups").flat_map(|group| items(group, "/versions"));
         let versions = ["v1"].into_iter().chain(versions.map(|it| text(it, "/groupVersion")));
         let services = discovery::get(client, API_SERVICES).await?;
 
-        let mut rewritten = Vec::new();
-        // Any failure ends the command: `prune` would delete the key of a skipped object.
+        let mut stored: Vec<Served> = Vec::new();
         for version in versions.filter(|version| is_stored_here(&services, version)) {
             let resources = discovery::resources(client, version).await?;
             if resources.is_empty() {
@@ -299,22 +340,20 @@ impl Keys {
             }
 
             for resource in resources {
-                let name = (resource.group.clone(), resource.plural.clone());
                 let has = |verb: &str| resource.verbs.iter().any(|it| it == verb);
-                let is_listed = !config.providers(&resource.group, &resource.plural).is_empty();
-                if !is_listed || !has("list") || !has("patch") || rewritten.contains(&name) {
-                    continue;
+                let is_same =
+                    |it: &Served| it.group == resource.group && it.plural == resource.plural;
+                if has("list") && has("patch") && !stored.iter().any(is_same) {
+                    stored.push(resource);
                 }
-
-                let count = rewrite(client, &resource).await.map_err(|error| {
-                    Fatal(format!("{error}; fix that, and run `knarr encryption {command}`"))
-                })?;
-                println!("{}: {count} objects use the current key", resource.plural);
-                rewritten.push(name);
             }
         }
-        Ok(())
+        Ok(stored)
     }
+}
+
+fn is_encrypted(config: &Configuration, resource: &Served) -> bool {
+    !config.providers(&resource.group, &resource.plural).is_empty()
 }
 
 /// Whether this cluster's store has the objects of an API version. An aggregated API keeps its own,

@@ -58,7 +58,8 @@ pub(crate) struct RestoreFlags {
     check: bool,
     /// Restore volumes even if the file system refuses their extended attributes or ACLs.
     ///
-    /// With --check, exit with 0 even if volumes are missing or may be torn.
+    /// With --check, exit with 0 even if volumes are missing or may be torn, or an encryption key
+    /// is missing.
     #[arg(long, conflicts_with = "namespace")]
     allow_incomplete: bool,
     /// Roll back the control plane that is running on --data-dir.

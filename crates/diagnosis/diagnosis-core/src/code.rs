@@ -200,6 +200,7 @@ codes! {
         NotExecutable "A file cannot be executed",
         NotListening "No process listens on a port",
         ObjectNotFound "An object does not exist",
+        ObjectUndecryptable "An object cannot be decrypted",
         OutOfMemory "A container runs out of memory",
         OutsidePodCidr "A Pod's address is outside the cluster's Pod CIDR",
         OverlappingBudgets "Two disruption budgets select one Pod",

@@ -93,6 +93,7 @@ mod tiers;
 pub mod timeline;
 mod trace;
 mod traffic;
+pub mod undecryptable;
 mod unserved;
 mod volumes;
 mod waiting;

@@ -12,6 +12,7 @@ use knarr_views_core::Secret;
 
 use crate::container::{self, Container};
 use crate::credentials::decoded;
+use crate::error::DiagnosisError;
 use crate::object::pairs;
 use crate::recent_log::RecentLog;
 use crate::snapshot::Unknown;
@@ -207,8 +208,12 @@ fn secret_values(pod: &Object<'_>, cluster: &Snapshot) -> (Vec<String>, Result<(
         let secret = match cluster.peek(&path) {
             Some(Answer::Found(secret)) => Object::of(SECRETS, secret),
             Some(Answer::Absent) => continue,
-            Some(Answer::Refused(_)) => {
+            Some(Answer::Refused(DiagnosisError::Forbidden(_))) => {
                 result = unreadable("you may not read their Secrets");
+                continue;
+            }
+            Some(Answer::Refused(error)) => {
+                result = unreadable(&format!("failed to read Secret {name} ({error})"));
                 continue;
             }
             None => {

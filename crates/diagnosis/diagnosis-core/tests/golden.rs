@@ -13,7 +13,8 @@
 //!
 //! After `past`, the question is about revision 9, and `edits FROM TO` lists the edits on a trace.
 //! An object with the field `deleted` exists only under `/at/`, and its field `edits` is its
-//! timeline. With `unreadable`, its list fails with that message. A Node's `usage` is its metrics.
+//! timeline. With `unreadable`, its list fails with that message, and so does reading a Secret. A
+//! Node's `usage` is its metrics.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -100,7 +101,10 @@ impl Server {
         }
 
         if let Some(object) = self.objects.get(path) {
-            return Answer::Found(object.clone());
+            return match object["unreadable"].as_str().filter(|_| object["kind"] == "Secret") {
+                Some(message) => Answer::Refused(DiagnosisError::Request(message.into())),
+                None => Answer::Found(object.clone()),
+            };
         }
         if let Some(name) = path.strip_prefix(LOOKUP) {
             let addresses = if name == "example.com" { json!(["192.0.2.80"]) } else { json!([]) };

@@ -4,7 +4,7 @@
 //! and [`warnings`] records the files that a backup lacks or may have torn. [`room`] decides
 //! whether a backup fits its disk, and [`original`] whether a restored cluster holds back.
 //! [`flags`] selects the flags that a restore brings back, and [`reclaim`] the volumes that a reset
-//! keeps.
+//! keeps. [`keys`] finds the objects whose encryption key a configuration lacks.
 
 #![no_std]
 
@@ -13,6 +13,7 @@ extern crate alloc;
 extern crate std;
 
 pub mod flags;
+pub mod keys;
 pub mod listing;
 pub mod original;
 pub mod parts;

@@ -41,6 +41,9 @@ pub struct Index {
     /// The time of the first backup that it knows.
     since: Option<i64>,
     volumes: BTreeMap<String, Newest>,
+    /// A backup that stays for another reason than its volumes.
+    #[serde(skip)]
+    pinned: Option<i64>,
 }
 
 /// The newest backups with a volume.
@@ -68,8 +71,17 @@ impl Index {
         }
     }
 
+    /// Also protects the backup of a time, until the index is read again.
+    pub fn pin(&mut self, time: i64) {
+        self.pinned = Some(time);
+    }
+
     /// Whether the backup of a time must stay. One from before the index may hold any volume.
     pub fn protects(&self, time: i64) -> bool {
+        if self.pinned == Some(time) {
+            return true;
+        }
+
         let is_unknown = self.since.is_none_or(|since| time < since);
         self.volumes.values().any(|newest| {
             [newest.complete, newest.any].contains(&Some(time))

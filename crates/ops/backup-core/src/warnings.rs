@@ -1,4 +1,4 @@
-//! The files that a backup lacks or may have torn, as its manifest records them.
+//! The warnings in the manifest of a backup: missing or torn files, and missing encryption keys.
 
 use alloc::borrow::ToOwned as _;
 use alloc::collections::BTreeSet;
@@ -7,6 +7,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
+
+use crate::keys::MissingKeys;
 
 /// How many paths are recorded for each volume and reason. The others are only counted.
 const MAX_RECORDED: usize = 100;
@@ -33,6 +35,8 @@ pub enum Reason {
     Torn,
     /// Its volume could not be read, or its node did not send it. The path is the cause.
     Unreachable,
+    /// It is an object whose encryption key the backup lacks. The paths are the keys' names.
+    Undecryptable,
     /// A reason of a later release.
     #[serde(other)]
     Unknown,
@@ -40,7 +44,7 @@ pub enum Reason {
 
 impl Reason {
     /// The reasons that this release records, with their values in the label of a metric.
-    pub const LABELS: [(Self, &str); 8] = [
+    pub const LABELS: [(Self, &str); 9] = [
         (Self::Changed, "changed"),
         (Self::Vanished, "vanished"),
         (Self::New, "new"),
@@ -49,6 +53,7 @@ impl Reason {
         (Self::Absent, "absent"),
         (Self::Torn, "torn"),
         (Self::Unreachable, "unreachable"),
+        (Self::Undecryptable, "undecryptable"),
     ];
 
     /// The reason with this label.
@@ -71,6 +76,7 @@ impl Reason {
             }
             Self::Torn => "it was in use during the backup, and may be torn",
             Self::Unreachable => "it could not be read, and is missing from the backup",
+            Self::Undecryptable => "objects are encrypted with keys that the backup lacks",
             Self::Unknown => "files may be missing from the backup or inconsistent",
         }
     }
@@ -108,6 +114,15 @@ impl Warnings {
         }
     }
 
+    /// Records the objects whose keys the backup's encryption configuration lacks.
+    pub fn add_missing_keys(&mut self, missing: &MissingKeys) {
+        let count: u64 = missing.values().map(|it| it.count).sum();
+        let paths = missing.keys().take(MAX_RECORDED).cloned().collect();
+        if count > 0 {
+            self.0.push(Group { volume: None, reason: Reason::Undecryptable, count, paths });
+        }
+    }
+
     /// The number of files with a reason.
     pub fn count(&self, reason: Reason) -> u64 {
         self.count_where(|it| it == reason)
@@ -126,8 +141,24 @@ impl Warnings {
         self.0.iter().filter(is_missing).filter_map(|group| group.volume.as_deref())
     }
 
-    /// A clause that names the volumes that are missing or may be torn; `None` if all are complete.
+    /// Names the volumes that are missing or may be torn, and the missing encryption keys; `None`
+    /// if the backup is complete.
     pub fn incompleteness(&self) -> Option<String> {
+        join([self.incomplete_volumes(), self.missing_keys()])
+    }
+
+    fn missing_keys(&self) -> Option<String> {
+        let is_match = |it: &&Group| it.volume.is_none() && it.reason == Reason::Undecryptable;
+        let Group { count, paths, .. } = self.0.iter().find(is_match)?;
+        Some(format!(
+            "it lacks the encryption key {}, so objects cannot be decrypted ({count}); give the \
+             server that key, from another server or an earlier backup, or delete the objects \
+             that `knarr encryption status` names",
+            paths.join(", ").escape_debug()
+        ))
+    }
+
+    fn incomplete_volumes(&self) -> Option<String> {
         let groups = self.0.iter().filter(|group| group.reason != Reason::Special);
         let volumes = BTreeSet::from_iter(groups.filter_map(|group| group.volume.as_deref()));
 
@@ -152,8 +183,14 @@ impl Warnings {
 
     /// A clause for the summary of a backup; `None` if no data is in doubt.
     pub fn summary(&self) -> Option<String> {
-        let count = self.count_where(|reason| reason != Reason::Special);
-        (count > 0).then(|| format!("WARNING: files that may be missing or inconsistent: {count}"))
+        let files = self.count_where(|it| !matches!(it, Reason::Special | Reason::Undecryptable));
+        let objects = self.count(Reason::Undecryptable);
+        let clause =
+            |what: &str, count: u64| (count > 0).then(|| format!("WARNING: {what}: {count}"));
+        join([
+            clause("files that may be missing or inconsistent", files),
+            clause("objects that cannot be decrypted", objects),
+        ])
     }
 
     /// A paragraph for each volume and reason, with the first paths.
@@ -166,6 +203,10 @@ impl Warnings {
             format!("{heading} ({count}):{}", paths.collect::<String>())
         })
     }
+}
+
+fn join(clauses: [Option<String>; 2]) -> Option<String> {
+    clauses.into_iter().flatten().reduce(|first, second| format!("{first}; {second}"))
 }
 
 #[cfg(test)]

@@ -18,4 +18,4 @@ pub mod series;
 pub mod volumes;
 
 pub use error::Error;
-pub use knarr_backup_core::{flags, reclaim, retention, room, timetable, warnings};
+pub use knarr_backup_core::{flags, keys, reclaim, retention, room, timetable, warnings};

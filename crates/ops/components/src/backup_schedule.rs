@@ -230,8 +230,13 @@ impl Runner {
             Scope::WithVolumes => update_index(config, time, &copies),
             Scope::ControlPlane => Ok(Index::default()),
         };
-        let prune =
-            |index: Index| series.prune(time, config.retention, &index).map_err(io::Error::other);
+        let prune = |mut index: Index| {
+            // The last complete backup may have the only copy of the missing key.
+            if warnings.count(Reason::Undecryptable) > 0 {
+                index.pin(latest.last_success);
+            }
+            series.prune(time, config.retention, &index).map_err(io::Error::other)
+        };
         if let Err(error) = index.and_then(prune) {
             warn!(%error, "failed to delete old backups; will retry after the next one");
         }
@@ -264,12 +269,10 @@ fn run_backup_command(
 ) -> io::Result<(Warnings, Copies)> {
     let mut command = Command::new("/proc/self/exe");
     command.args(["backup", "--config=/dev/null", "--print-warnings", "--print-copies"]);
-    command.args(&config.arguments);
+    command.arg("--allow-incomplete").args(&config.arguments);
     match scope {
         // Their destination may be sized for compressed backups.
-        Scope::WithVolumes => command
-            .args(&config.volume_arguments)
-            .args(["--allow-incomplete", "--skip-space-check"]),
+        Scope::WithVolumes => command.args(&config.volume_arguments).arg("--skip-space-check"),
         Scope::ControlPlane => command.arg("--no-volumes"),
     };
     process::clear_own_variables(&mut command);

@@ -20,7 +20,7 @@ use crate::object::{metadata, singular};
 use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS};
 use crate::{
     CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, announcers, helm, items, node, node_paths,
-    pod, pod_cidr, readiness, server_status,
+    pod, pod_cidr, readiness, server_status, undecryptable,
 };
 
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
@@ -196,6 +196,9 @@ impl<'a> Scan<'a> {
         if self.selector.is_empty() {
             for finding in helm::pending_releases(self.namespace, self.cluster) {
                 self.survey.add_finding(&finding, "secrets", &finding.objects, None);
+            }
+            for (resource, finding) in undecryptable::problems(self.cluster) {
+                self.survey.add_finding(&finding, &resource, &finding.objects, None);
             }
         }
         if self.selector.is_empty() && self.namespace.is_empty() {
