@@ -344,6 +344,11 @@ fn replaced_ingress_without_a_class_stays_served() {
 
         let why = machine.knarr("why ingress/plain @kubeconfig").out;
         assert!(why.contains("web") && !why.contains("class"), "{why}");
+
+        let address = || machine.value("ingress/plain", ".status.loadBalancer.ingress[*].ip");
+        eventually(PATIENCE, "the address", || !address().is_empty());
+        machine.kubectl("annotate ingressclass knarr ingressclass.kubernetes.io/is-default-class-");
+        eventually(PATIENCE, "the withdrawal of the address", || address().is_empty());
     });
 }
 

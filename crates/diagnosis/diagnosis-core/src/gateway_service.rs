@@ -32,6 +32,16 @@ pub(crate) fn outages(cluster: &Snapshot) -> Vec<Finding> {
     no_live_gateway(&service).into_iter().chain(overloads(&service, cluster)).collect()
 }
 
+/// Whether HTTP requests for a status address reach a gateway. If the gateways use another port
+/// than 80, another controller can have the same address.
+pub(crate) fn is_own_address(address: &str, cluster: &Snapshot) -> bool {
+    let path = SERVICES.object_path(&ObjectKey::new(NAMESPACE, NAME), "");
+    let Some(Answer::Found(tree)) = cluster.peek(&path) else { return false };
+    let Some(published) = Published::of(tree) else { return false };
+
+    published.is_bound(80) && address.parse().is_ok_and(|ip| published.addresses.contains(&ip))
+}
+
 /// Why the Service itself does not work.
 pub(crate) fn explain(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     service

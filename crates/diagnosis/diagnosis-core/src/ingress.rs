@@ -185,6 +185,12 @@ pub(crate) fn has_address(ingress: &Object<'_>) -> bool {
     !ingress.as_ingress().status().load_balancer().ingress().is_empty()
 }
 
+/// Whether an Ingress has an address that does not lead to knarr's gateway.
+fn has_foreign_address(ingress: &Object<'_>, cluster: &Snapshot) -> bool {
+    let mut entries = ingress.as_ingress().status().load_balancer().ingress();
+    entries.any(|entry| !gateway_service::is_own_address(entry.ip(), cluster))
+}
+
 /// Whether another controller than knarr's serves an Ingress.
 pub(crate) fn is_foreign(ingress: &Object<'_>, cluster: &Snapshot) -> bool {
     matches!(controller(ingress, cluster), Some(Controller::Other))
@@ -215,6 +221,16 @@ fn controller(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Controller> {
         Answer::Found(class) if is_served(class) => return Some(Controller::Knarr),
         // Users of one namespace usually cannot read classes.
         Answer::Refused(_) if name == "knarr" => return Some(Controller::Knarr),
+        Answer::Found(default)
+            if class(ingress.tree).is_empty() && !has_foreign_address(ingress, cluster) =>
+        {
+            let other = IngressClass(default).spec().controller();
+            let message = format!(
+                "it has no class, and the default class {name} belongs to another controller, \
+                 {other}, which has not given it an address"
+            );
+            Finding::new(Code::ControllerMissing, message)
+        }
         _ if has_address(ingress) => return Some(Controller::Other),
         Answer::Found(class) => {
             let other = IngressClass(class).spec().controller();

@@ -36,7 +36,7 @@ use crate::router::{Backend, LocalPort, Protocol, Router};
 use crate::routes::{Context, RouteStatus};
 use crate::rule::{Entry, Origin};
 use crate::secret::{HasCertificate, ReadKeyPair};
-use crate::status::{StatusUpdate, conditions};
+use crate::status::{StatusChange, StatusUpdate, conditions};
 use crate::table::Terms;
 use crate::warning::Warning;
 use crate::{classes, clients, ingress, listeners, merge, policies};
@@ -202,6 +202,8 @@ pub struct Model<C> {
     are_clients_outdated: bool,
     /// The statuses to write.
     statuses: BTreeMap<Id, Value>,
+    /// The Ingresses that have left the gateway's classes since the last [`Model::statuses`].
+    released_ingresses: BTreeSet<Key>,
     router: Router<C>,
 }
 
@@ -237,6 +239,7 @@ impl<C: Clone + PartialEq> Model<C> {
             https_services: BTreeSet::new(),
             are_clients_outdated: true,
             statuses: BTreeMap::new(),
+            released_ingresses: BTreeSet::new(),
             router,
         }
     }
@@ -372,6 +375,8 @@ impl<C: Clone + PartialEq> Model<C> {
             } else if had_status && is_route(id.0) {
                 // Clear the status of a route that no longer refers to this controller.
                 self.statuses.insert(id, json!({"parents": []}));
+            } else if had_status && id.0 == Kind::Ingress {
+                self.released_ingresses.insert(id.1);
             }
         }
 
@@ -911,6 +916,7 @@ impl<C: Clone + PartialEq> Model<C> {
 
     /// The status updates for the objects that [`Model::router`] processed.
     pub fn statuses(&mut self) -> Vec<StatusUpdate> {
+        let withdrawals = self.withdrawals();
         let pending = core::mem::take(&mut self.statuses).into_iter();
         let updates = pending.filter_map(|((kind, key), status)| {
             let mut warnings = Vec::new();
@@ -937,9 +943,29 @@ impl<C: Clone + PartialEq> Model<C> {
             };
 
             let object = ObjectKey::new(&*key.namespace, &*key.name);
+            let status = StatusChange::Merge(status);
             Some(StatusUpdate { resource: kind.resource(), object, status, warnings })
         });
-        updates.collect()
+        updates.chain(withdrawals).collect()
+    }
+
+    /// The updates that remove the gateway's addresses from the Ingresses that it has just stopped
+    /// serving. They are never repeated, because the next controller may have the same address.
+    fn withdrawals(&mut self) -> Vec<StatusUpdate> {
+        let released = core::mem::take(&mut self.released_ingresses);
+        let addresses = self.cluster.status_addresses(&self.config);
+
+        // A deleted Ingress has no offer, and one that is served again has a status.
+        let is_foreign = |key: &Key| {
+            self.offers.get(&(Kind::Ingress, key.clone())).is_some_and(|offer| !offer.has_status)
+        };
+        let withdrawal = |key: Key| StatusUpdate {
+            resource: Kind::Ingress.resource(),
+            object: ObjectKey::new(&*key.namespace, &*key.name),
+            status: StatusChange::Withdraw(addresses.to_vec()),
+            warnings: Vec::new(),
+        };
+        released.into_iter().filter(is_foreign).map(withdrawal).collect()
     }
 }
 

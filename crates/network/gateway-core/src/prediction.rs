@@ -19,7 +19,7 @@ use knarr_reconcile_core::Change;
 use crate::cluster::Kind;
 use crate::model::{Config, Model};
 use crate::secret::{HasCertificate, ReadKeyPair};
-use crate::status::StatusUpdate;
+use crate::status::{StatusChange, StatusUpdate};
 use crate::warning::Warning;
 
 /// The settings of the gateway that will run.
@@ -169,7 +169,10 @@ fn is_watched(object: &Value, kind: Kind) -> bool {
 
 fn of_ingress(ingress: &Value, update: &StatusUpdate) -> Vec<Problem> {
     let review = Review::of(ingress);
-    let is_served = !update.status["loadBalancer"]["ingress"].is_null();
+    let is_served = match &update.status {
+        StatusChange::Merge(status) => !status["loadBalancer"]["ingress"].is_null(),
+        StatusChange::Withdraw(_) => false,
+    };
     let effect = if is_served { Effect::PartlyServed } else { Effect::NotServed };
     let of_gateway = update.warnings.iter().cloned().map(|warning| match warning {
         Warning::SelfSigned(cause) => (Effect::SelfSignedCertificate, cause),

@@ -4,6 +4,7 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
+use core::net::IpAddr;
 
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_api_core::{ApiRequest, ObjectKey, PatchType, Resource};
@@ -53,6 +54,15 @@ pub(crate) fn conditions(conditions: &[Condition], generation: i64) -> Value {
     conditions.iter().map(to_json).collect()
 }
 
+/// How an update changes an object's status.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum StatusChange {
+    /// Merges these fields into the status.
+    Merge(Value),
+    /// Removes these addresses from the status of an Ingress.
+    Withdraw(Vec<IpAddr>),
+}
+
 /// The desired status of an object.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StatusUpdate {
@@ -60,7 +70,7 @@ pub struct StatusUpdate {
     pub resource: Resource,
     /// The object's namespace and name.
     pub object: ObjectKey,
-    pub(crate) status: Value,
+    pub(crate) status: StatusChange,
     /// The Warning Events about the object.
     pub warnings: Vec<Warning>,
 }
@@ -84,7 +94,11 @@ impl StatusUpdate {
     /// others is kept.
     pub fn request(&self, live: &Value, now: &str) -> Option<ApiRequest> {
         let old = live.get("status").unwrap_or(&Value::Null);
-        let status = merge_status(old, &self.status, now);
+        let status = match &self.status {
+            StatusChange::Merge(new) => merge_status(old, new, now),
+            StatusChange::Withdraw(addresses) => without_addresses(old, addresses)?,
+        };
+
         let same = status.as_object()?.iter().all(|(key, value)| old.get(key) == Some(value));
         if same {
             return None;
@@ -93,6 +107,20 @@ impl StatusUpdate {
         let patch = json!({"metadata": {"resourceVersion": version}, "status": status});
         Some(ApiRequest::patch(self.resource, &self.object, "status", PatchType::Merge, patch))
     }
+}
+
+/// An Ingress's status without the gateway's entries for `addresses`; `None` if it has none.
+fn without_addresses(old: &Value, addresses: &[IpAddr]) -> Option<Value> {
+    let entries = old["loadBalancer"]["ingress"].as_array()?;
+    // An entry that also has a hostname or ports is another controller's.
+    let own: Vec<Value> = addresses.iter().map(|ip| json!({"ip": ip.to_string()})).collect();
+    let others: Vec<Value> = entries.iter().filter(|it| !own.contains(it)).cloned().collect();
+    if others.len() == entries.len() {
+        return None;
+    }
+
+    let others = if others.is_empty() { Value::Null } else { Value::Array(others) };
+    Some(json!({"loadBalancer": {"ingress": others}}))
 }
 
 /// The merge key of a status list's entry.
@@ -155,10 +183,28 @@ mod tests {
     use super::*;
 
     fn update(live: &Value, status: Value) -> Option<Value> {
+        patched_status(live, StatusChange::Merge(status))
+    }
+
+    fn patched_status(live: &Value, status: StatusChange) -> Option<Value> {
         let resource = Resource::new("v1", "pods");
         let object = ObjectKey::new("a", "b");
         let update = StatusUpdate { warnings: Vec::new(), resource, object, status };
         update.request(live, "now").map(|request| request.body.expect("a patch")["status"].clone())
+    }
+
+    #[test]
+    fn withdrawal_removes_only_the_addresses_of_the_gateway() {
+        let status = |entries: Value| json!({"loadBalancer": {"ingress": entries}});
+        let withdraw = |entries: Value| {
+            let change = StatusChange::Withdraw(Vec::from([IpAddr::from([192, 0, 2, 1])]));
+            patched_status(&json!({"status": status(entries)}), change)
+        };
+
+        assert_eq!(withdraw(json!([{"ip": "192.0.2.1"}])), Some(status(Value::Null)));
+        assert_eq!(withdraw(json!([{"ip": "203.0.113.9"}])), None);
+        assert_eq!(withdraw(json!([{"ip": "192.0.2.1", "hostname": "other"}])), None);
+        assert_eq!(withdraw(Value::Null), None);
     }
 
     #[test]

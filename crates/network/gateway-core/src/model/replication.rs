@@ -50,5 +50,6 @@ impl<C: Clone + PartialEq> Model<C> {
     /// Forgets the pending statuses, in a model that writes none.
     pub fn discard_statuses(&mut self) {
         self.statuses.clear();
+        self.released_ingresses.clear();
     }
 }

@@ -144,7 +144,10 @@ fn conditions(list: &Value) -> String {
 }
 
 fn status(update: &StatusUpdate) -> String {
-    let request = update.request(&json!({}), "now").unwrap();
+    // A withdrawal needs addresses to remove: the gateway's own, beside another controller's.
+    let addresses = json!([{"ip": "192.0.2.1"}, {"ip": "203.0.113.9"}]);
+    let shared = json!({"status": {"loadBalancer": {"ingress": addresses}}});
+    let request = update.request(&json!({}), "now").or(update.request(&shared, "now")).unwrap();
     let status = &request.body.unwrap()["status"];
     let mut output = String::new();
     let name =
