@@ -264,13 +264,15 @@ mod long {
             let old = fs::read(machine.path(file)).unwrap();
             crate::rotation::step(machine, "encryption rotate @data").success();
 
+            // The commands use the virtual IP, and would lose their connection while it moves.
+            let acquired = "acquired the virtual IP";
+            let count = up.output().matches(acquired).count();
             fs::write(machine.path(file), old).unwrap();
-            eventually(PATIENCE, "the first server has loaded the old file", || {
-                machine
-                    .knarr("encryption status @data")
-                    .to_string()
-                    .contains(".102:6443 has loaded")
+            up.until_output(acquired, count + 1);
+            eventually(PATIENCE, "another server answers", || {
+                machine.try_kubectl("get secrets -A --request-timeout=2s").status.success()
             });
+
             assert_encryption_commands_refuse(machine, file, &["is outdated"]);
             let error = machine.knarr("backup @a.knarr @data").failure();
             assert!(error.contains("lacks the encryption key key-"), "{error}");

@@ -282,16 +282,30 @@ impl Keys {
             let client = self.connect(&server)?;
             while !self.is_loaded_by(&server, &client).await? {
                 if Instant::now() >= deadline {
+                    let file = self.file.display();
                     return Err(Fatal(format!(
-                        "{server} has not loaded {}: copy the file to every server, restart those \
-                         without automatic reload, and run `knarr encryption {command}`",
-                        self.file.display()
+                        "{server} has not loaded {file}: {}, restart the servers without automatic \
+                         reload, and run `knarr encryption {command}`",
+                        self.how_to_share().await?
                     )));
                 }
                 tokio::time::sleep(POLL).await;
             }
         }
         Ok(())
+    }
+
+    /// Without a local store, and behind a virtual IP, nothing shows whether a server that lacks a
+    /// key is this one.
+    async fn how_to_share(&self) -> Result<String, Fatal> {
+        let has_store = knarr_os::paths::store(&self.cluster.data).try_exists()?;
+        Ok(match self.servers_without_key().await?.first().filter(|_| !has_store) {
+            Some((server, _)) => format!(
+                "server {server} lacks a key, so first replace its outdated file with that of a \
+                 ready server"
+            ),
+            None => "copy the file to any other servers".to_owned(),
+        })
     }
 
     fn connect(&self, server: &str) -> Result<Client, Fatal> {
