@@ -69,7 +69,7 @@
     namespace: default
     uid: snippet
     annotations: {nginx.ingress.kubernetes.io/configuration-snippet: deny all;}
-  spec: {defaultBackend: {service: {name: web, port: {number: 80}}}}
+  spec: {ingressClassName: traefik, defaultBackend: {service: {name: web, port: {number: 80}}}}
 /registry/ingress/default/foreign:
   apiVersion: networking.k8s.io/v1
   kind: Ingress
