@@ -241,8 +241,9 @@ async fn event_that_follows_another_waits_for_the_pause_of_a_large_group() {
     let spec = watchers[0].spec();
     let _others = [(); 5000].map(|()| server.shared_watches.join(spec, Encoding::Json.into()));
 
+    // A reader that is waiting already has counted the small group, for one more event.
     let began = Instant::now();
-    for value in ["1", "2"] {
+    for value in ["1", "2", "3"] {
         put(&server, "a", "on", value).await;
         assert_eq!(read(&server, &mut watchers[0], Encoding::Json, 1).await.1, 1);
     }
