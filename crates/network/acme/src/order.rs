@@ -27,12 +27,11 @@ pub(crate) async fn order(
     let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
     let mut order = account.new_order(&NewOrder::new(&identifiers)).await?;
 
-    let mut authorizations = order.authorizations();
-    while let Some(mut authorization) = authorizations.next().await.transpose()? {
-        if authorization.status == AuthorizationStatus::Pending {
-            let challenge = authorization.challenge(ChallengeType::Http01);
-            challenge.ok_or("the CA offers no HTTP-01 challenge")?.set_ready().await?;
-        }
+    // A fast CA reports a failed validation in its answer to the start.
+    if let Err(error) = start_challenges(&mut order).await {
+        let order = account.order(order.url().to_owned()).await?;
+        let reason = validation_error(order, &mut attempt.failed_hosts).await?;
+        return Err(reason.map_or(error, BoxError::from));
     }
 
     let mut retries = Retries::new(ATTEMPTS);
@@ -58,6 +57,17 @@ pub(crate) async fn order(
     order.finalize_csr(request.serialize_request(&key)?.der()).await?;
 
     Ok((download_chain(&mut order, https, &mut attempt.is_issued).await?, key.serialize_pem()))
+}
+
+async fn start_challenges(order: &mut Order) -> Result<(), BoxError> {
+    let mut authorizations = order.authorizations();
+    while let Some(mut authorization) = authorizations.next().await.transpose()? {
+        if authorization.status == AuthorizationStatus::Pending {
+            let challenge = authorization.challenge(ChallengeType::Http01);
+            challenge.ok_or("the CA offers no HTTP-01 challenge")?.set_ready().await?;
+        }
+    }
+    Ok(())
 }
 
 /// A certificate counts against the CA's limits even if its download fails.
