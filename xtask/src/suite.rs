@@ -21,7 +21,7 @@ const TESTS_FAILED: i32 = 100;
 /// If this variable is `1`, a test that passes only on its rerun fails the run.
 const FAIL_ON_FLAKY: &str = "FAIL_ON_FLAKY";
 
-/// What became of a changed group.
+/// The result of a changed group.
 #[derive(Debug, PartialEq)]
 enum Outcome {
     Passed,

@@ -9,7 +9,7 @@ use super::table::Table;
 
 /// A clone does not say which of its commits are new, so those this close to `HEAD` count.
 const RECENT_SECONDS: u64 = 6 * 3600;
-/// What knarr and the end-to-end tests are built from.
+/// The source paths of knarr and of the end-to-end tests.
 const CODE: [&str; 6] = [".cargo", "Cargo.lock", "Cargo.toml", "app", "crates", "e2e"];
 
 /// The groups that `files` affect: those with the most of them first, then the shortest.

@@ -54,7 +54,7 @@ pub(crate) fn conditions(conditions: &[Condition], generation: i64) -> Value {
     conditions.iter().map(to_json).collect()
 }
 
-/// How an update changes an object's status.
+/// A patch of an object's status.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum StatusChange {
     /// Merges these fields into the status.
